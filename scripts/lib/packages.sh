@@ -26,6 +26,7 @@ openssl openssl the TLS commands in the documentation
 curl curl the HTTP control interface
 git git upgrades from the previous release
 mkfs.ext4 e2fsprogs stalled and failing disks
+bindfs bindfs hung mounts
 losetup mount stalled and failing disks
 ip iproute2 Linux guests
 unshare util-linux Linux guests

@@ -17,6 +17,7 @@ from pathlib import Path
 from scripts.harness import processes
 from tests.matrix.cell import Cell, list_cells, run_cell
 from tests.matrix.installation import Property
+from tests.matrix.mutants import MUTANTS, is_caught
 from tests.matrix.pairctl_threads import pairctl_in_threads
 from tests.matrix.random_walk import run_walk
 from tests.support.fork_server import ForkServer
@@ -38,6 +39,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--random", action="store_true", help="instead of cells, run random commands under random faults for --minutes"
     )
+    parser.add_argument("--mutants", action="store_true", help="check that the cells catch a bug in each shared guard")
     return parser.parse_args()
 
 
@@ -104,9 +106,15 @@ async def _run_random(seed: int, seconds: float) -> int:
     return int(bool(violations))
 
 
+async def _run_mutants() -> int:
+    return int(not all(await asyncio.gather(*map(is_caught, MUTANTS))))
+
+
 def main() -> int:
     """Run the selected cells. Return 0 if all pass, 1 if any fails or is broken, and 2 if a pattern matches nothing."""
     args, cells = _parse_arguments(), list(list_cells())
+    if args.mutants:
+        return asyncio.run(_run_mutants())
     for pattern in args.patterns:
         if not any(_matches(cell, pattern) for cell in cells):
             print(f"no cell matches {pattern}; see --list", file=sys.stderr)

@@ -34,8 +34,8 @@ class Cell:
 
 
 def list_cells() -> Iterator[Cell]:
-    """Yield all cells, except those of commands that this version of pairctl lacks."""
-    for invocation in filter(lambda each: each.command, INVOCATIONS):
+    """Yield all cells."""
+    for invocation in INVOCATIONS:
         for state in filter(lambda each: each.name not in invocation.excluded_states, STATES):
             for kind in sorted(invocation.kinds & state.kinds):
                 sites = [site for site in invocation.sites if kind in PAIRED or site == "berlin"]

@@ -58,8 +58,8 @@ class Invocation:
 
     @property
     def command(self) -> str:
-        """The name of the row in pairctl's table, or "" if this version of pairctl has none."""
-        return next((each.name for each in COMMANDS if f"{self.line} ".startswith(f"{each.name} ")), "")
+        """The name of the row in pairctl's table."""
+        return next(each.name for each in COMMANDS if f"{self.line} ".startswith(f"{each.name} "))
 
 
 # Preparations

@@ -30,6 +30,7 @@ NOT_RUN = {
     "target/docs/quickstart.md": 2,
     "target/docs/quorum-disk.md": 1,
     "target/docs/volumes.md": 1,
+    "tests/README.md": 1,
 }
 """The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
 

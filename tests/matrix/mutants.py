@@ -1,0 +1,102 @@
+"""Mutants for the matrix: one deliberate bug in each guard that the commands share, and a cell that catches it.
+
+The arrays are processes of their own, so a mutant is an edit of a copy of the source.
+"""
+
+import asyncio
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+from scripts.harness.processes import ROOT
+
+_PACKAGES = ("initiator_shim", "scripts", "storage_model", "target", "tests")
+
+
+class Mutant(NamedTuple):
+    """The replacement of ``original``, which occurs once in ``file``, by ``mutated``."""
+
+    name: str
+    file: str
+    original: str
+    mutated: str
+    cell: str
+
+
+MUTANTS = [
+    Mutant(
+        "mapping-stays-at-one-site",
+        "storage_model/management/catalog.py",
+        "each.site == site or each.volume in self.volumes",
+        "each.site == site",
+        "volume-pair/healthy/local/berlin",
+    ),
+    Mutant(
+        "store-is-known-by-its-path",
+        "target/array/store_identity.py",
+        "if not is_harmless:",
+        "if False:",
+        "reload/store-foreign/local/berlin",
+    ),
+    Mutant(
+        "restore-keeps-the-wwid",
+        "target/management/restore.py",
+        "keeps_wwids=request.keep_wwid",
+        "keeps_wwids=True",
+        "snapshot-restore-newest/host-disconnected/stretched/berlin",
+    ),
+    Mutant(
+        "missing-side-file-is-damaged",
+        "target/snapshots/file_store.py",
+        "if is_expected or not isinstance(error, FileNotFoundError):",
+        "if False:",
+        "reload/side-files-missing/stretched/berlin",
+    ),
+    Mutant(
+        "loss-needs-no-confirmation",
+        "storage_model/management/plan.py",
+        "if self.losses and not is_forced:",
+        "if False:",
+        "host-unmap/host-logged-in/stretched/berlin",
+    ),
+    Mutant(
+        "event-loop-waits-for-a-disk",
+        "target/volumes/store_access.py",
+        "    running = _calls.copy()",
+        "    return work()",
+        "volume-grow/store-hung/stretched/berlin",
+    ),
+    Mutant(
+        "result-is-not-observed",
+        "target/management/catalog/change.py",
+        "        await self._wait(subjects)",
+        "",
+        "host-add/state-directory-full/stretched/paris",
+    ),
+    Mutant(
+        "sessions-outlive-their-grant",
+        "target/array/reload.py",
+        "    portal.recheck_access(retained_luns)",
+        "",
+        "host-remove/host-logged-in/stretched/berlin",
+    ),
+]
+
+
+async def is_caught(mutant: Mutant) -> bool:
+    """Run the mutant's cell on a mutated copy of the source, and print the result."""
+    with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
+        for package in _PACKAGES:
+            shutil.copytree(ROOT / package, Path(directory, package))
+        file = Path(directory, mutant.file)
+        file.write_text(file.read_text().replace(mutant.original, mutant.mutated))
+        command = "env", f"PYTHONPATH={directory}", f"TMPDIR={directory}", sys.executable, "-m", "tests.matrix"
+        runner = await asyncio.create_subprocess_exec(
+            *command, mutant.cell, cwd=directory, stdout=asyncio.subprocess.PIPE
+        )
+        result, detail, *_ = (await runner.communicate())[0].decode().splitlines()
+    has_failed = result.startswith("FAILED")
+    print(f"{'caught' if has_failed else 'MISSED'} {mutant.name} in {mutant.cell}\n{detail}", flush=True)
+    return has_failed

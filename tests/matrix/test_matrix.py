@@ -1,0 +1,48 @@
+"""The completeness of the command matrix, and the sample of it that CI runs."""
+
+from collections.abc import Callable
+
+import pytest
+
+from initiator_shim.pairctl.commands.table import COMMANDS
+from scripts.harness.processes import ROOT, run_to_end
+from tests.matrix.cell import list_cells
+from tests.matrix.commands import INVOCATIONS, READ_ONLY_COMMANDS
+from tests.matrix.mutants import MUTANTS, Mutant
+
+SAMPLE = (
+    *(each.cell for each in MUTANTS),
+    "host-add/peer-down/stretched/paris",
+    "host-remove/peer-restored/replicated/berlin",
+    "witness-set/peer-restored/stretched/berlin",
+    "volume-add/peer-stopped-2/stretched/berlin",
+    "volume-erase/host-dead/stretched/berlin",
+    "volume-regroup/with-snapshots/stretched/berlin",
+    "volume-replace/store-missing/stretched/paris",
+    "snapshot-delete-oldest/store-hung/stretched/berlin",
+    "snapshot-delete-oldest/store-full/encrypted/berlin",
+    "snapshot-restore-oldest/store-nearly-full/stretched/berlin",
+    "snapshot-restore-newest/with-export/quorum/berlin",
+    "takeover/peer-cut-off/replicated/paris",
+)
+"""The cells of the mutants, and some for each part that can be in an adverse state."""
+
+
+def test_each_command_has_an_invocation_or_is_read_only() -> None:
+    assert {each.name for each in COMMANDS} == {each.command for each in INVOCATIONS} | READ_ONLY_COMMANDS
+
+
+def test_names_of_cells_are_unique_and_include_the_sample() -> None:
+    names = [str(cell) for cell in list_cells()]
+    assert len(names) == len(set(names)) and set(SAMPLE) <= set(names)
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_mutant_matches_the_source(mutant: Mutant) -> None:
+    assert (ROOT / mutant.file).read_text().count(mutant.original) == 1
+
+
+async def test_sample_has_no_violation(require_root: None, require_tool: Callable[[str], str]) -> None:
+    require_tool("bindfs")
+    done = await run_to_end([str(ROOT / "scripts" / "matrix"), "--jobs", "2", *SAMPLE], 600.0)
+    assert done.status == 0, done.output + done.error
