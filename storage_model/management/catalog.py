@@ -142,13 +142,20 @@ class Catalog(Stored, frozen=True):
         """Return the names of the volumes that ``host`` may use at ``site``."""
         return sorted({each.volume for each in host.mappings if each.site == site or each.volume in self.volumes})
 
+    def list_volume_hosts(self, name: str, sites: Collection[str]) -> list[str]:
+        """Return the hosts that have been given a volume ``name`` at any of ``sites``."""
+        mappings = {VolumeMapping(site, name) for site in sites}
+        return sorted(key for key, host in self.hosts.items() if host.mappings & mappings)
+
     def find_size(self, pair: str) -> int:
         """Return the size in bytes that the volumes of ``pair`` should have at least, or 0."""
         return self.volumes[pair].settings.size_bytes if pair in self.volumes else self.sizes.get(pair, 0)
 
     def with_volume(self, name: str, entry: VolumeEntry) -> "Catalog":
-        volumes = self.volumes | {name: entry}
-        return replace(self, volumes=volumes, sizes=_omit(self.sizes, name), kept=_omit(self.kept, name))
+        kept, removal = _omit(self.kept, name), entry.removal
+        if removal is not None and removal.alone_at in removal.kept_at:  # the peer's own removal may replace this one
+            kept[name] = (removal.alone_at,)
+        return replace(self, volumes=self.volumes | {name: entry}, sizes=_omit(self.sizes, name), kept=kept)
 
     def with_size(self, pair: str, size_bytes: int) -> "Catalog":
         if (entry := self.volumes.get(pair)) is None:
@@ -163,17 +170,19 @@ class Catalog(Stored, frozen=True):
         """Delete the entry of a volume whose removal is complete. Its hosts keep it at the sites that have kept it."""
         removal, hosts = self.volumes[name].removal, dict[str, Host]()
         assert removal is not None
+        sites = sorted({*removal.kept_at, *self.kept.get(name, ())})
         for key, host in self.hosts.items():
             mapped = {each for each in host.mappings if each.volume == name}
-            kept = {VolumeMapping(site, name) for site in removal.kept_at if mapped}
+            kept = {VolumeMapping(site, name) for site in sites if mapped}
             hosts[key] = replace(host, mappings=host.mappings - mapped | kept)
-        served_at = tuple(site for site in removal.kept_at if site != removal.hidden_at)
+        served_at = tuple(site for site in sites if site != removal.hidden_at)
         kept_at = self.kept | ({name: served_at} if served_at else {})
         return replace(self, volumes=_omit(self.volumes, name), kept=kept_at, hosts=hosts)
 
     def without_local_volume(self, site: str, name: str) -> "Catalog":
         """Forget a local volume of ``site``, so that a later volume with its name does not inherit its hosts."""
-        catalog = replace(self, kept=_omit(self.kept, name) if self.kept.get(name) == (site,) else self.kept)
+        others = tuple(each for each in self.kept.get(name, ()) if each != site)
+        catalog = replace(self, kept=_omit(self.kept, name) | ({name: others} if others else {}))
         if (entry := self.volumes.get(name)) is None:
             gone = {VolumeMapping(site, name)}
             hosts = {key: replace(host, mappings=host.mappings - gone) for key, host in self.hosts.items()}

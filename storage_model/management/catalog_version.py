@@ -9,7 +9,7 @@ change that wrote it, and a version lists the changes that it includes. If one v
 the fact's change, that fact has been deleted. This gives three guarantees:
 
 1. If one version includes all changes of the other, the merge is that version.
-2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the same.
+2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the later.
 3. A merge never revives a removed host or mapping, or a replaced secret.
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
@@ -39,18 +39,32 @@ _Path = tuple[str, ...]
 
 
 class Change(NamedTuple):
-    """The name of one change: a Lamport clock, and a random value that makes it unique."""
+    """The name of one change: a hybrid logical clock in milliseconds, and a random value that makes it unique."""
 
     number: Unsigned
     nonce: str
 
 
 class Outline(Message, frozen=True):
-    """The history of a version, and the paths of its hosts and mappings. It has no setting and no secret."""
+    """The history of a version, and the stamps of its hosts and mappings. It has no setting and no secret."""
 
     history: tuple[Change, ...] = ()
     horizon: Unsigned = 0
-    paths: tuple[str, ...] = ()
+    stamps: dict[str, Change] = field(default_factory=dict)
+
+    def includes(self, change: Change) -> bool:
+        return change.number <= self.horizon or change in self.history
+
+    def has_deleted(self, path: str, stamp: Change) -> bool:
+        """Return True if the fact ``path``, which the change ``stamp`` wrote, has been deleted since."""
+        return path not in self.stamps and self.includes(stamp)
+
+    def merge(self, other: "Outline") -> "Outline":
+        """Return the outline that has the deletions of both."""
+        horizon, both = max(self.horizon, other.horizon), sorted((*self.stamps.items(), *other.stamps.items()))
+        stamps = dict(each for each in both if not (self.has_deleted(*each) or other.has_deleted(*each)))
+        history = sorted(each for each in {*self.history, *other.history} if each.number > horizon)
+        return Outline(tuple(history), horizon, stamps)
 
 
 class CatalogVersion(Stored, frozen=True, dict=True):
@@ -83,9 +97,10 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         """Return the change that wrote the field ``name`` of the catalog, which is not None."""
         return self.stamps[f"setting {name}"]
 
-    def commit(self, catalog: Catalog, nonce: str) -> "CatalogVersion":
-        """Return the next version, which has ``catalog``. ``nonce`` must be random."""
-        change = Change(max((each.number for each in self.history), default=self.horizon) + 1, nonce)
+    def commit(self, catalog: Catalog, nonce: str, now: float = 0.0) -> "CatalogVersion":
+        """Return the next version, which has ``catalog``. ``nonce`` must be random, and ``now`` is the Unix time."""
+        latest = max((each.number for each in self.history), default=self.horizon)
+        change = Change(max(latest + 1, int(now * 1000)), nonce)
         before = self._index_facts()
         facts = {
             path: before[path] if path in before and before[path].value == value else _Fact(change, value)
@@ -115,14 +130,14 @@ class CatalogVersion(Stored, frozen=True, dict=True):
 
     def make_outline(self) -> Outline:
         paths = (path for path, _ in _list_facts(self.catalog) if path[0] == "host" and len(path) != 3)
-        return Outline(tuple(sorted(self.history)), self.horizon, tuple(sorted(map(" ".join, paths))))
+        stamps = {path: self.stamps[path] for path in map(" ".join, paths)}
+        return Outline(tuple(sorted(self.history)), self.horizon, stamps)
 
     def without_revoked(self, outline: Outline) -> Catalog:
         """Return the catalog without the hosts and mappings that the version of ``outline`` has deleted."""
-        other, paths = CatalogVersion(history=frozenset(outline.history), horizon=outline.horizon), set(outline.paths)
 
         def is_kept(*parts: str) -> bool:
-            return (path := " ".join(("host", *parts))) in paths or not other.includes(self.stamps[path])
+            return not outline.has_deleted(path := " ".join(("host", *parts)), self.stamps[path])
 
         hosts = {
             name: replace(host, mappings=frozenset(each for each in host.mappings if is_kept(name, *each)))
@@ -148,7 +163,7 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
     for name, size_bytes in catalog.sizes.items():
         yield ("size", name), size_bytes
     for name, sites in catalog.kept.items():
-        yield ("kept", name), sites
+        yield from ((("kept", name, site), True) for site in sites)
     for name in ("admin", "witness"):
         if (value := getattr(catalog, name)) is not None:
             yield ("setting", name), value
@@ -168,7 +183,7 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
         elif kind == "size":
             catalog.sizes[name] = values[()]
         elif kind == "kept":
-            catalog.kept[name] = values[()]
+            catalog.kept[name] = tuple(site for (site,) in values)
         elif kind == "volume" and len(values) == 2:
             catalog.volumes[name] = values["entry",]
         elif kind == "host" and () in values and all((setting,) in values for setting in _HOST_SETTINGS):

@@ -35,13 +35,11 @@ async def watch_witness(array: Array, catalog: SharedCatalog) -> None:
 
 
 async def publish_outline(array: Array, catalog: SharedCatalog) -> None:
-    """Update this array's outline, unless the witness has a newer one. Raises StoreUnreachable or UserError."""
+    """Merge this array's version into its outline at the witness. Raises StoreUnreachable or UserError."""
     witness, key = array.remote.witness, _name_key(array.metadata.identity)
     outline = _decode(found := await witness.read(key))
-    if not all(map(catalog.version.includes, outline.history)):
-        await _revoke(catalog, outline)
-        return
-    value = catalog.version.make_outline().encode().decode()
+    await _revoke(catalog, outline)
+    value = outline.merge(catalog.version.make_outline()).encode().decode()
     if found != value and await witness.compare_and_swap(key, found, value) != value:
         raise StoreUnreachable("another request has just changed the outline")
 

@@ -8,6 +8,7 @@ before it is sent or applied. ``storage_model.management.catalog_version`` has t
 import asyncio
 import logging
 import secrets
+import time
 from collections.abc import Callable
 from itertools import count
 
@@ -95,7 +96,7 @@ class SharedCatalog:
 
     async def change(self, compute: Callable[[Catalog], Catalog]) -> None:
         """Durably replace the catalog with the result of ``compute``, which runs on a thread. Raises UserError."""
-        await self._save(lambda version: version.commit(compute(version.catalog), secrets.token_hex(6)))
+        await self._save(lambda version: version.commit(compute(version.catalog), secrets.token_hex(6), time.time()))
 
     async def reread(self) -> None:
         """Merge the stored version, which a join has written. Raises UserError."""

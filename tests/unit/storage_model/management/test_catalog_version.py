@@ -21,7 +21,7 @@ from storage_model.management.catalog import (
     VolumeMapping,
     VolumeSettings,
 )
-from storage_model.management.catalog_version import CatalogVersion
+from storage_model.management.catalog_version import CatalogVersion, Outline
 
 DEPTH = int(os.environ.get("PAIRVOL_CATALOG_DEPTH", "4"))
 NAME, DB = "node", VolumeMapping("1", "db")
@@ -157,3 +157,33 @@ def test_later_volume_inherits_neither_the_hosts_nor_the_size_of_an_earlier_one(
     removed_early = unreplicated.without_local_volume("1", "db").without_volume("db")
     assert removed_early == unreplicated.without_volume("db").without_local_volume("1", "db")
     assert removed_early == Catalog(hosts={NAME: Host()})
+
+
+def test_secret_that_a_restored_site_sets_later_replaces_one_with_a_longer_history() -> None:
+    def rotate(version: CatalogVersion, now: float) -> CatalogVersion:
+        return version.commit(Catalog(hosts={NAME: Host(chap=Account(NAME, str(now)))}), str(now), now)
+
+    backup = rotate(CatalogVersion(), 1.0)
+    leaked, restored = rotate(rotate(backup, 2.0), 3.0), rotate(backup, 4.0)
+    assert leaked.merge(restored).catalog == restored.catalog
+
+
+def test_outline_keeps_the_removals_from_before_and_after_a_restore() -> None:
+    def change(version: CatalogVersion, **hosts: Host | None) -> CatalogVersion:
+        return version.commit(version.catalog.with_hosts(hosts), "+".join(hosts) + str(len(version.history)))
+
+    backup = change(CatalogVersion(), old=Host(), stays=Host())
+    peer = change(backup, new=Host(), newer=Host())
+    outline = change(peer, new=None).make_outline().merge(change(backup, old=None).make_outline())
+    assert peer.without_revoked(Outline.decode(outline.encode())).hosts.keys() == {"stays", "newer"}
+
+
+def test_volume_that_both_sites_keep_during_a_partition_keeps_its_hosts_at_both() -> None:
+    entry = VolumeEntry(VolumeSettings(0, 512), Creation("1"))
+    start = CatalogVersion().commit(Catalog({"db": entry}, hosts={NAME: Host(frozenset({DB}))}), "first")
+    first, second = (
+        start.commit(start.catalog.with_volume("db", replace(entry, removal=Removal((site,), alone_at=site))), site)
+        for site in "12"
+    )
+    catalog = first.merge(second).catalog.without_volume("db")
+    assert [catalog.list_volume_hosts("db", [site]) for site in "12"] == [[NAME], [NAME]]
