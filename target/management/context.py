@@ -144,11 +144,6 @@ class Context:
     def origin_for_peer(self) -> str:
         return f"{self.origin} at {self.site}"
 
-    @property
-    def is_forced(self) -> bool:
-        """Whether the command has ``--force``. To have a loss confirmed, put it into the plan instead."""
-        return self._approval is not None and self._approval.is_forced
-
     async def present(self, plan: Plan) -> None:
         """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.
 

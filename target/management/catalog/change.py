@@ -7,11 +7,13 @@ from dataclasses import dataclass
 
 from storage_model.errors import UserError
 from storage_model.management.catalog import Catalog, Host, VolumeEntry
+from target.management.catalog.host_drop_in import HOSTS_DROP_IN
 from target.management.catalog.revocations import publish_outline
-from target.management.catalog.shared import HOSTS, Progress, name_volume
+from target.management.catalog.shared import CATALOG_FILE, HOSTS, Progress, name_volume
 from target.management.context import Context, PeerSession, PeerUnavailable, Site
 from target.replication.link.interface import LinkDown
 from target.replication.witness.registers import StoreUnreachable
+from target.state.drop_in_store import SECRETS_DIRECTORY
 
 POLL_SECONDS = 0.01
 PROGRESS_SECONDS = 2.0
@@ -106,23 +108,35 @@ class CatalogChange:
 
 
 @asynccontextmanager
-async def changing_catalog(context: Context, *, needs_peer: bool) -> AsyncIterator[CatalogChange]:
+async def changing_catalog(
+    context: Context, *, needs_peer: bool, is_alone: bool = False
+) -> AsyncIterator[CatalogChange]:
     """Exclude other commands at both sites or, unless the command ``needs_peer``, at this one if it is alone.
 
-    In the block, a connected peer has the same catalog. Raises UserError or PeerUnavailable.
+    In the block, a connected peer has the same catalog. With ``is_alone``, the command does not involve the peer.
+    Raises UserError or PeerUnavailable.
     """
     shared = context.catalog
     async with AsyncExitStack() as locks:
         peer: PeerSession | None = None
         with suppress(*(() if needs_peer else (PeerUnavailable,))):
-            session = await locks.enter_async_context(context.both_sites())
-            try:
-                await shared.exchange()
-            except (UserError, LinkDown) as error:
-                cause = str(error) or "the link was lost"
-                raise PeerUnavailable(f"{session.site} is not connected, so nothing was changed: {cause}") from None
-            peer = session
+            peer = None if is_alone else await _lock_and_merge(context, locks)
         if peer is None:
             await locks.aclose()
             await locks.enter_async_context(context.this_site())
+        if not shared.version.history and HOSTS_DROP_IN in context.drop_ins.documents:
+            raise UserError(
+                "the catalog of this site is missing, so a change would remove its hosts",
+                fix=f"connect the other site, or restore {SECRETS_DIRECTORY}/{CATALOG_FILE} from a backup",
+            )
         yield CatalogChange(context, peer)
+
+
+async def _lock_and_merge(context: Context, locks: AsyncExitStack) -> PeerSession:
+    session = await locks.enter_async_context(context.both_sites())
+    try:
+        await context.catalog.exchange()
+    except (UserError, LinkDown) as error:
+        cause = str(error) or "the link was lost"
+        raise PeerUnavailable(f"{session.site} is not connected, so nothing was changed: {cause}") from None
+    return session

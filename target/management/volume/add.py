@@ -222,7 +222,8 @@ async def _add_local(context: Context, request: VolumeAddRequest, settings: Volu
                 lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
             )
             store = await context.run(choose_store, _StoreRequest(volume.name, settings, request.file))
-            await context.present(_plan_store(here, store, settings))
+            exposure = _plan_inherited_hosts(change, volume.name, [here], here)
+            await context.present(_plan_store(here, store, settings) + exposure)
             with context.job.protected():
                 await volume.create(settings, Path(store.path), is_hidden=request.wwid is not None)
         with context.job.protected():
@@ -249,12 +250,13 @@ async def plan_addition(
 ) -> Addition | None:
     """Plan to replicate the volume ``name``, or return None if its pair exists. Raises UserError."""
     context, replicas, known = change.context, list_replicas(sites), change.catalog.volumes.get(name)
-    if any(volume.is_paired for _, volume in replicas):
+    paired_count = sum(volume.is_paired for _, volume in replicas)
+    if known is not None and known.removal is not None and paired_count < 2:  # too late to cancel the removal
+        check_not_in_catalog(change, name)
+    if paired_count:
         if known is None and sum(volume.has_pair for _, volume in replicas) < 2:
             raise UserError(f"only one site has pair {name} in its configuration", fix="see pairctl health")
         return None
-    if known is not None and known.removal is not None:
-        check_not_in_catalog(change, name)
     check_names(context, name, settings)
     physical = next((volume.settings.physical for _, volume in replicas), None)
     settings = replace(
@@ -286,7 +288,19 @@ async def plan_addition(
     adopted_at = (*(site.facts.serial for site, _ in replicas), *([here] if own_file and here in stores else []))
     entry = VolumeEntry(settings, creation, adopted_at, {peer: peer_file} if peer_file else {})
     plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
+    if known is None:
+        plan += _plan_inherited_hosts(change, name, sites, source)
     return Addition(entry, plan, Path(stores[here].path) if own_file and here in stores else None, wwid)
+
+
+def _plan_inherited_hosts(
+    change: CatalogChange, name: str, sites: Sequence[InspectedSite], source: InspectedSite
+) -> Plan:
+    """Return the exposure of the volume of ``source`` to the hosts of other volumes with its name."""
+    hosts = change.catalog.list_volume_hosts(name, [site.facts.serial for site in sites])
+    own = change.catalog.list_volume_hosts(name, [source.facts.serial] if source.facts.volume else [])
+    text = f"gets access to the data of {name}, because it was given another volume with that name"
+    return Plan(losses=tuple(Loss(LossKind.DATA, f"{host} {text}") for host in hosts if host not in own))
 
 
 def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> InspectedSite | None:
@@ -301,6 +315,11 @@ def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings
     where, source = f"volume {name} at {site.facts.name}", site.facts.source
     if volume.has_pair and not volume.has_managed_pair:
         raise UserError(f"{where} has a pair in {source}", fix=f"run pairctl create {name}")
+    if volume.is_offline:
+        raise UserError(f"{where} is offline", fix="see pairctl health")
+    if len({(each.block, each.is_thin, each.is_quorum) for each in (volume.settings, settings)}) > 1:
+        problem = f"{where} has another block size, provisioning or quorum setting"
+        raise UserError(problem, fix=f"if its data is not needed, first run pairctl volume remove {name} there")
     if volume.pending is Pending.REMOVE:
         raise UserError(f"the removal of {where} was interrupted", fix=f"first run pairctl volume remove {name} there")
     if volume.reserved_by:

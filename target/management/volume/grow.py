@@ -76,7 +76,7 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
             if change.peer is None:
                 raise UserError(
                     f"{change.absent_site} is not connected, so nothing was changed",
-                    fix=f"if it is lost for good, replace it, or first run pairctl volume set {volume.name} --local",
+                    fix="wait until it is, or replace it if it is lost for good",
                 )
             before, size_bytes = await _present_plan(context, change.sites, _SizeRequest(pair=pair.name), wanted)
             await _commit_size(change, pair.name, size_bytes)

@@ -39,7 +39,8 @@ class _RemovalRequest(Request, frozen=True):
 async def remove_volume(context: Context, request: VolumeRemoveRequest) -> VolumeRemoveResult:
     """Remove a volume, at both sites if it is replicated. Return what has become of its data at each site."""
     volume, name = open_volume(context, request.name), request.name
-    async with changing_catalog(context, needs_peer=False) as change:
+    is_unpaired = volume.config is not None and context.reloader.config.find_pair(volume.config) is None
+    async with changing_catalog(context, needs_peer=False, is_alone=is_unpaired) as change:
         sites = await inspect_sites(change.sites, name)
         own, entry = sites[0].facts.volume, change.catalog.volumes.get(name)
         is_local = own is not None and not own.has_pair
@@ -175,7 +176,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     """Start or stop replicating a volume, or change its mode, group or fence level."""
     name = check_name(request.name, "volume name")
     async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL) as change:
-        with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
+        with suppress(UserError):  # a removal that is stuck is reported below
             await change.wait_for_removal(name)
         before = await inspect_sites(change.sites, name)
         replicas = list_replicas(before)

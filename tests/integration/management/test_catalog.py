@@ -187,3 +187,29 @@ async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(si
     await berlin.start()
     assert [(await describe(site, "wwid"))["old"] for site in (berlin, paris)] == [(wwid,), (wwid,)]
     assert (berlin.state / "old.img").read_bytes() == DATA * 2048
+
+
+async def test_namesake_at_the_peer_becomes_a_replica_only_if_it_fits_and_its_hosts_are_confirmed(
+    sites: ManagedSites,
+) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    for name, block in (("mail", 512), ("logs", 4096)):
+        await berlin.manage("volume add", name=name, size="1MiB")
+        await paris.manage("volume add", name=name, size="1MiB", block=block)
+    await paris.manage("host add", name=HOST, volumes=["mail"])
+    with pytest.raises(UserError, match="logs at paris has another block size"):
+        await berlin.manage("volume set", name="logs", **SHOP)
+    with pytest.raises(UserError, match=f"{HOST} gets access to the data of mail"):
+        await berlin.manage("volume set", name="mail", **SHOP)
+
+
+async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    await paris.manage("snapshot create", name="db", snapshot="obstacle")
+    await paris.kill()
+    await write(berlin, 0)
+    await berlin.manage("volume set", name="db", mode="local", force=True)
+    await paris.start()
+    await sites.linked()
+    with pytest.raises(UserError, match="an earlier command for volume db has not completed"):
+        await berlin.manage("volume add", name="db", size="4MiB", **SHOP)

@@ -182,3 +182,22 @@ async def test_reload_does_not_wait_for_the_command_lock_and_logs_a_refusal_as_a
         with pytest.raises(UserError, match="typo"):
             await site.run("reload")
     assert [each.levelname for each in caplog.records if "not reloaded" in each.message] == ["ERROR"]
+
+
+async def test_new_volume_inherits_the_hosts_of_a_deleted_namesake_only_with_force(site: Site) -> None:
+    await site.run("host add", name=HOST, volumes=["old"])
+    site.text = site.text.partition("[[volumes]]")[0]
+    await site.run("reload")
+    with pytest.raises(UserError, match=f"{HOST} gets access to the data of old"):
+        await site.run("volume add", name="old", size="1M")
+    await site.run("volume add", name="old", size="1M", force=True)
+
+
+async def test_hosts_cannot_change_while_the_catalog_is_missing(site: Site) -> None:
+    await site.run("host add", name=HOST, volumes=["db"])
+    await site.stop()
+    (site.state / "secrets" / "catalog.json").unlink()
+    await site.restart()
+    with pytest.raises(UserError, match="the catalog of this site is missing"):
+        await site.run("host add", name=f"{HOST}-other")
+    assert [rule.initiator for rule in site.array.config.access] == [HOST]
