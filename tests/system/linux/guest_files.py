@@ -24,7 +24,7 @@ KERNEL_PACKAGES = ("user-mode-linux", "libc6")
 """The kernel gets a private C library, because it may need a newer one than the host has."""
 GUEST_PACKAGES = (
     *("open-iscsi", "sg3-utils", "smartmontools", "fio", "lvm2", "kmod", "e2fsprogs", "xfsprogs", "iproute2", "procps"),
-    *("multipath-tools", "udev"),
+    *("multipath-tools", "udev", "thin-provisioning-tools"),
 )
 _INSTALLED = Path("/var/lib/dpkg/status")
 _FETCH_SECONDS = 300

@@ -103,7 +103,7 @@ class HostMachine:
 
     def __init__(self, guest: Guest, directory: Path) -> None:
         self.guest = guest
-        self._share = directory / guest.name
+        self.share = directory / guest.name
         self._step: Step | None = None
 
     async def start(self, initiator: str, script: str = "commands.sh", **variables: str) -> None:
@@ -115,7 +115,7 @@ class HostMachine:
 
     async def start_writing(self, initiator: str, wwid: str, host_add_output: str) -> None:
         """Start the host, apply the output of ``pairctl host add``, and start writing records."""
-        (self._share / "setup.sh").write_text(make_setup_script(host_add_output))
+        (self.share / "setup.sh").write_text(make_setup_script(host_add_output))
         await self.start(initiator, "records_on_multipath.sh", WWID=wwid)
         await self.until_next_record()
 
@@ -127,7 +127,7 @@ class HostMachine:
 
     async def run(self, command: str) -> tuple[int, str]:
         """Run a shell command, and return its exit status and its output."""
-        (self._share / "command.sh").write_text(command)
+        (self.share / "command.sh").write_text(command)
         return int(await self.ask("command")), self._output
 
     async def read(self, what: str) -> str:
@@ -137,11 +137,11 @@ class HostMachine:
 
     @property
     def _output(self) -> str:
-        return (self._share / "output").read_text()
+        return (self.share / "output").read_text()
 
     def acknowledged(self) -> list[Acknowledged]:
         """Return the records whose fsync has succeeded. Raises AssertionError if the writer had an I/O error."""
-        path = self._share / "acknowledged"
+        path = self.share / "acknowledged"
         log = path.read_text() if path.exists() else ""
         assert "#" not in log, f"{self.guest.name} had an I/O error: {log.splitlines()[-1]}"
         return parse(log, self.guest.number - 1)

@@ -16,7 +16,7 @@ from scripts.harness.processes import ROOT, ChildProcess
 
 HOST_ADDRESS = "10.99.0.1"
 """Address on which the arrays listen."""
-GUESTS = (1, 2)
+GUESTS = (1, 2, 3)
 _SETUP_SECONDS = 30.0
 _COMMAND_SECONDS = 60.0
 _CLONE_NEWNET = 0x40000000

@@ -1,0 +1,212 @@
+"""Setup, backup, restore, site loss and site replacement, by the commands of the pages, on hosts with default settings.
+
+The test adds only the application, which is files on an LVM thin volume, and the failures.
+"""
+
+import asyncio
+import hashlib
+import os
+import re
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from tests.support.pages import page
+from tests.system.linux.guest import Guest
+from tests.system.linux.guest_files import GuestFiles
+from tests.system.linux.guide_machines import ArrayMachine, HostMachine, make_setup_script, start_witnesses
+from tests.system.linux.network import Network
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+Command = tuple[str, str]
+"""The machine in a command's prompt, and the command."""
+
+_IQN_PREFIX = "iqn.1993-08.org.debian:"
+_ADDRESSES = {"berlin": "192.0.2.1", "paris": "192.0.2.2"}
+_PLACEHOLDERS = {"TOKEN": re.compile(r"\bpv1[a-z0-9]{40,}"), "WWID": re.compile(r"\b3[0-9a-f]{32}\b")}
+_WAIT_SECONDS = 180.0
+_CREATE_FILE_SYSTEM = """
+udevadm wait --settle --timeout=120 /dev/mapper/WWID
+vgcreate vg0 /dev/mapper/WWID
+lvcreate --size 256M --thinpool pool vg0
+lvcreate --virtualsize 128M --thin --name data vg0/pool
+mkfs.ext4 -q /dev/vg0/data
+mount /dev/vg0/data /srv
+"""
+
+
+def list_commands(name: str, heading: str) -> list[Command]:
+    """Return the commands between ``heading`` and the next heading of a page in ``target/docs``."""
+    section = re.split(rf"^#+ {heading}$", page(f"target/docs/{name}.md").text, flags=re.MULTILINE)[1]
+    commands = re.findall(r"^ +(\w+)\$ (.+)$", section.partition("\n#")[0], re.MULTILINE)
+    assert commands, heading
+    return commands
+
+
+def swap_sites(command: Command) -> Command:
+    """Return the command with the names and addresses of the two sites exchanged."""
+    swapped = {"berlin": "paris", "paris": "berlin", _ADDRESSES["paris"]: _ADDRESSES["berlin"]}
+    machine, text = command
+    return swapped[machine], " ".join(swapped.get(word, word) for word in text.split())
+
+
+class Administrator:
+    """A reader of the pages, who replaces each placeholder with the value that an array has printed last."""
+
+    def __init__(self, arrays: dict[str, ArrayMachine], hosts: dict[str, HostMachine]) -> None:
+        self.arrays = arrays
+        self.hosts = hosts
+        self._values: dict[str, str] = {}
+        self._configured: set[str] = set()
+
+    async def run(self, machine: str, command: str) -> str:
+        """Run a command that must succeed, and return its output."""
+        for name, value in self._values.items():
+            command = command.replace(name, value)
+        print(f"{machine}$ {command}", flush=True)  # pytest shows the transcript if the test fails
+        status, output = await (self.arrays | self.hosts)[machine].run(command)
+        print(output, end="", flush=True)
+        assert status == 0, f"{machine}$ {command}\n{output}"
+        if machine in self.arrays:
+            self._values |= {name: found[0] for name, each in _PLACEHOLDERS.items() if (found := each.search(output))}
+        return output
+
+    async def follow(self, commands: list[Command]) -> None:
+        """Run the commands, and paste the output of each ``host add`` on its host, if that host exists."""
+        for machine, command in commands:
+            if command.startswith("pairctl volume add"):
+                await self.until_health(machine, "HEALTHY")  # the command waits only 5 s for the first connection
+            output = await self.run(machine, command)
+            added = re.match(rf"pairctl host add {_IQN_PREFIX}(\w+)", command)
+            if added and added[1] in self._configured:
+                # As in an interactive shell, the "already present" error of an existing session stops nothing.
+                await self.run(added[1], "set +e" + output.partition("# Then log in:")[2])
+            elif added and added[1] in self.hosts:
+                await self.run(added[1], make_setup_script(output))
+                self._configured.add(added[1])
+
+    async def until_health(self, site: str, level: str) -> None:
+        async def check_level() -> bool:
+            _, report = await self.arrays[site].run("pairctl health")
+            assert report.startswith(level), report
+            return True
+
+        await wait_until(check_level, within=_WAIT_SECONDS, interval=0.5, what=level, retry_on=(AssertionError,))
+
+    async def until_paths(self, host: str, count: int) -> None:
+        """Wait until the volume's map has ``count`` working paths, and check that LVM uses the map."""
+
+        async def check_paths() -> bool:
+            _, paths = await self.hosts[host].run("multipathd show paths format '%m %t %T'")
+            working = [line for line in paths.splitlines() if line.split() == [self._values["WWID"], "active", "ready"]]
+            assert len(working) == count, paths
+            return True
+
+        await wait_until(check_paths, within=_WAIT_SECONDS, interval=0.5, what="paths", retry_on=(AssertionError,))
+        assert self._values["WWID"] in await self.run(host, "dmsetup deps -o devname vg0-pool_tdata")
+
+    async def write_files(self, host: str, prefix: str) -> dict[str, str]:
+        """Write and fsync ten files, and return their checksums by name. Their inodes are then only in the journal."""
+        files = {f"{prefix}-{number}": os.urandom(70_000) for number in range(10)}
+        for name, data in files.items():
+            (self.hosts[host].share / name).write_bytes(data)
+        copy = "dd if=/share/$name of=/srv/$name bs=1M conv=fsync status=none"
+        await self.run(host, f"for name in {' '.join(files)}; do {copy}; done")
+        return {name: hashlib.sha256(data).hexdigest() for name, data in files.items()}
+
+    async def read_files(self, host: str, directory: str = "/srv") -> dict[str, str]:
+        """Return the checksums of the files by name, read from the disk and not from the page cache."""
+        command = f"echo 3 >/proc/sys/vm/drop_caches; cd {directory}; find . -type f -exec sha256sum {{}} +"
+        return {name: checksum for checksum, name in re.findall(r"(\w+)  \./(.+)", await self.run(host, command))}
+
+
+async def start_machines(files: GuestFiles, directory: Path, cleanup: AsyncExitStack) -> Administrator:
+    """Start the witness, two empty machines for the arrays, and three newly installed hosts."""
+    network = await Network.start(directory)
+    cleanup.push_async_callback(network.stop)
+    for witness in await start_witnesses(network, directory):
+        cleanup.push_async_callback(witness.kill)
+    arrays, hosts = {}, {}
+    for site, address in _ADDRESSES.items():
+        arrays[site] = await ArrayMachine.plug_in(site, address, network, directory)
+        cleanup.push_async_callback(arrays[site].stop)
+
+    async def start_host(number: int, name: str) -> None:
+        guest = await Guest.boot(number, files, network, directory)
+        cleanup.push_async_callback(guest.kill)
+        hosts[name] = HostMachine(guest, directory)
+        await hosts[name].start(_IQN_PREFIX + name)
+
+    async with asyncio.TaskGroup() as group:
+        for number, name in enumerate(("node1", "backup", "recovery"), 1):
+            group.create_task(start_host(number, name))
+    return Administrator(arrays, hosts)
+
+
+async def test_fsynced_files_survive_backup_restore_and_site_replacement(
+    linux_files: GuestFiles, linux_directory: Path, require_tool: Callable[[str], str]
+) -> None:
+    """backup, restore under LVM, site loss, recovery host and site replacement, by the pages alone"""
+    for tool in ("etcd", "openssl"):
+        require_tool(tool)
+    (directory := linux_directory / "recovery").mkdir()
+    async with AsyncExitStack() as cleanup:
+        admin = await start_machines(linux_files, directory, cleanup)
+
+        await admin.follow(list_commands("running-two-sites", "Set up two sites"))
+        await admin.run("node1", _CREATE_FILE_SYSTEM)
+        await admin.until_paths("node1", 2)
+        files = await admin.write_files("node1", "first")
+        assert await admin.read_files("node1") == files
+
+        # The second backup finds the state that the first one has left on the host.
+        backup = list_commands("snapshots", "Back up files on a Linux host")
+        for night, commands in enumerate((backup, backup[2:])):
+            files |= await admin.write_files("node1", f"night{night}")
+            await admin.until_health("berlin", "HEALTHY")
+            await admin.follow(commands)
+            await admin.run("backup", f"mkdir /tmp/{night}; tar -C /tmp/{night} -xf /var/backups/db.tar")
+            assert await admin.read_files("backup", f"/tmp/{night}") == files
+        await admin.hosts["backup"].guest.kill()
+
+        # The failed upgrade overwrites, deletes and adds files, which changes the block map of the thin pool.
+        files |= await admin.write_files("node1", "before-upgrade")
+        await admin.until_health("berlin", "HEALTHY")
+        await admin.follow(list_commands("snapshots", "Create, list and delete")[:1])
+        await admin.write_files("node1", "first")
+        await admin.run("node1", "rm /srv/night0-*; sync; fstrim /srv")
+        await admin.write_files("node1", "upgrade")
+        await admin.until_health("berlin", "HEALTHY")
+        await admin.follow(list_commands("snapshots", "Restore"))
+        await admin.until_paths("node1", 2)
+        assert await admin.read_files("node1") == files
+
+        # Berlin loses its array, and then its host, whose file system is still mounted.
+        files |= await admin.write_files("node1", "restored")
+        await admin.until_health("paris", "HEALTHY")
+        await admin.arrays["berlin"].destroy()
+        files |= await admin.write_files("node1", "failed-over")
+        assert await admin.read_files("node1") == files
+        await admin.hosts["node1"].guest.kill()
+
+        await admin.until_health("paris", "AT RISK")
+        await admin.follow(list_commands("recovery", "Give a volume to a recovery host"))
+        await admin.until_paths("recovery", 1)
+        assert await admin.read_files("recovery") == files
+        files |= await admin.write_files("recovery", "recovered")
+
+        await admin.follow([swap_sites(each) for each in list_commands("running-two-sites", "Replace a lost site")])
+        await admin.follow(list_commands("recovery", "Add the second path to a recovery host"))
+        await admin.until_paths("recovery", 2)
+        files |= await admin.write_files("recovery", "replaced")
+        assert await admin.read_files("recovery") == files
+
+        # Only the new machine can serve these reads.
+        await admin.until_health("berlin", "HEALTHY")
+        await admin.arrays["paris"].destroy()
+        assert await admin.read_files("recovery") == files
+        assert not any("Traceback" in machine.array.log for machine in admin.arrays.values())
