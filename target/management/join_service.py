@@ -73,6 +73,7 @@ class JoinService:
         self._retry_at = 0.0
         self._tasks = RunningTasks()
         self._listen_problem = ""
+        self._listening = asyncio.Lock()
 
     async def start(self) -> None:
         """Listen for join requests, and start a pending join. Raises UserError."""
@@ -91,7 +92,8 @@ class JoinService:
         while True:
             if self._record.pending_token:
                 await self._try_pending_join()
-            await self._follow_link()
+            async with self._listening:
+                await self._follow_link()
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _follow_link(self) -> None:
@@ -185,7 +187,7 @@ class JoinService:
         token = next((each for each in record.issued if hmac.compare_digest(each.digest, given)), None)
         peer = config.remote_copy.peer_site if config.remote_copy else ""
         if token is None:
-            problem = f"{config.site} has not issued this join token, or has issued too many since"
+            problem = f"{config.site} has not issued this join token, has revoked it, or has issued too many since"
         elif token.used_by not in ("", digest(request.retry_secret.encode())):
             problem = "the join token has already been used"
         elif time.time() >= token.expires_at:
@@ -250,7 +252,11 @@ class JoinService:
         link = self._link_table or link_document(self._record.listen, "", request.site, serial)["remote_copy"]
         link.pop("second_peer", None)  # left by an interrupted move
         await context.drop_ins.write_secret(PurePath(link["ca_file"]).name, request.certificate.encode())
-        await context.apply({"link": {"remote_copy": link | {"peer": request.listen}}})
+        async with self._listening:
+            if config.remote_copy is None:  # the new link may need the address
+                await self._server.listen_on(None)
+            await context.apply({"link": {"remote_copy": link | {"peer": request.listen}}})
+            await self._follow_link()
         if not is_trusted:
             event = "joined" if config.remote_copy is None else "replaced by a new machine"
             log.info("site %s: %s; its link is at %s", request.site, event, request.listen)

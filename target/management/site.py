@@ -82,7 +82,7 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
             fix = "remove the pairs there and run pairctl reload, and then do the same with [remote_copy]"
             raise UserError("[remote_copy] is in a hand-written file", fix=fix)
         if volumes := [pair.volume for pair in config.pairs]:
-            fix = f"for each, at the site of its primary replica, first run pairctl volume set {volumes[0]} --local"
+            fix = f"for each, at the site of its primary, first run pairctl volume set {volumes[0]} --local --force"
             raise UserError(f"volumes are still replicated to {name}: {list_names(volumes)}", fix=fix)
         actions = f"lock {name} out, and remove the link", "replace the administrator's secret"
         loss = Loss(LossKind.REDUNDANCY, f"no volume could be replicated until an empty site joins in place of {name}")

@@ -32,7 +32,7 @@ def _format_replace(result: SiteReplaceResult) -> str:
 def _format_removal(result: SiteRemoveResult) -> str:
     return (
         f"{result.site} is removed, and {result.survivor} has a new administrator's secret.\n"
-        f"To keep using {result.site} alone, run there: pairctl site remove {result.survivor}"
+        f"To keep using {result.site} alone, run there: pairctl site remove {result.survivor} --force"
     )
 
 

@@ -233,6 +233,7 @@ class Replacement:
             name = self._sites.peer_site or self._sites.peer_serial
             return (
                 f"{self._sites.peer} has removed or replaced this site; to use it alone, run pairctl site remove {name}"
+                " --force"
             )
         return (
             f"{self._sites.of(self._serials[1])} has replaced this array with a new one, so the replicas here are stale"

@@ -258,7 +258,7 @@ async def test_removed_site_is_locked_out_and_another_can_join(
     if is_lost:
         await old.kill()
         await until_state(survivor, DB, PairState.PSUE)
-    with pytest.raises(UserError, match=r"first run pairctl volume set db --local$"):
+    with pytest.raises(UserError, match=r"first run pairctl volume set db --local --force$"):
         await survivor.manage("site remove", name=removed, force=True)
     await survivor.manage("volume set", name="db", mode="local", force=True)
     await survivor.manage("site remove", name=removed, force=True)
