@@ -32,8 +32,8 @@ from storage_model.process.standard_streams import print_checked
 from storage_model.process.tcp import listen_http
 
 MAX_KEYS = 100_000
-MAX_ENTRY_BYTES = 1024
-"""Limit for one key and its value together."""
+MAX_DATABASE_BYTES = 128 << 20
+"""The limit for all keys and values together."""
 MAX_OPERATIONS = 128
 """The maximum number of comparisons or operations in each list of a transaction, as in etcd by default.
 
@@ -102,8 +102,10 @@ def execute(call: str, request: object, keys: dict[bytes, bytes]) -> tuple[Docum
     """
     changes: dict[bytes, bytes] = {}
     _, response = _apply(_parse(call, request, MAX_OPERATIONS), keys, changes)
-    if len(keys) + sum(key not in keys for key in changes) > MAX_KEYS:
-        raise RequestError(f"database space exceeded: the limit is {MAX_KEYS} keys", Code.RESOURCE_EXHAUSTED)
+    after = keys | changes if changes else {}
+    if len(after) > MAX_KEYS or sum(map(len, after)) + sum(map(len, after.values())) > MAX_DATABASE_BYTES:
+        limits = f"{MAX_KEYS} keys and {MAX_DATABASE_BYTES} bytes"
+        raise RequestError(f"database space exceeded: the limits are {limits}", Code.RESOURCE_EXHAUSTED)
     return response, changes
 
 
@@ -140,10 +142,7 @@ def _parse(call: str, request: object, max_operations: int) -> _Operation:
         return _Range(_key(_fields(request, "key")))
     if call == "put":
         fields = _fields(request, "key", "value")
-        put = _Put(_key(fields), _decode(fields, "value"))
-        if len(put.key) + len(put.value) > MAX_ENTRY_BYTES:
-            raise RequestError(f"request is too large: the limit for a key and its value is {MAX_ENTRY_BYTES} bytes")
-        return put
+        return _Put(_key(fields), _decode(fields, "value"))
     return _parse_transaction(_fields(request, "compare", "success", "failure"), max_operations)
 
 

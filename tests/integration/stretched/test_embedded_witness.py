@@ -77,13 +77,15 @@ async def test_failed_write_is_reported_and_not_applied(witness: EmbeddedWitness
     assert await store.compare_and_swap("mark", None, "2") == "2"
 
 
-async def test_key_count_and_entry_size_are_limited(store: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_count_and_total_size_are_limited(store: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(embedded, "MAX_KEYS", 1)
-    await store.compare_and_swap("first", None, "1")
+    monkeypatch.setattr(embedded, "MAX_DATABASE_BYTES", 1 << 16)
+    await store.compare_and_swap("first", None, "x" * (1 << 15))  # the outline of a catalog has this size
+    await store.compare_and_swap("first", "x" * (1 << 15), "1")
     with pytest.raises(StoreUnreachable, match="space exceeded"):
         await store.compare_and_swap("second", None, "1")
-    with pytest.raises(StoreUnreachable, match="too large"):
-        await store.compare_and_swap("first", "1", "x" * embedded.MAX_ENTRY_BYTES)
+    with pytest.raises(StoreUnreachable, match="space exceeded"):
+        await store.compare_and_swap("first", "1", "x" * embedded.MAX_DATABASE_BYTES)
     assert await store.compare_and_swap("first", "1", "2") == "2"
     assert await store.read("second") is None
 
