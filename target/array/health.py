@@ -317,7 +317,7 @@ class HealthMonitor:
         at_peer = {} if peer_facts is None else {volume.pair: volume for volume in peer_facts.volumes}
         return replace(
             facts,
-            volumes=tuple(self._add_hosts(volume, at_peer.get(volume.pair), now) for volume in volumes),
+            volumes=tuple(self._add_peer_facts(volume, at_peer.get(volume.pair), now) for volume in volumes),
             access=self._observe_access(now),
             link=self._observe_link(peer, now),
             witness=self._observe_witness(peer, now),
@@ -377,11 +377,14 @@ class HealthMonitor:
             return ""
         return f"pairctl snapshot restore {record.scope} {record.name}"
 
-    def _add_hosts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:
-        """Return ``facts`` with the hosts of the volume, if it is stretched."""
+    def _add_peer_facts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:
+        """Return ``facts`` with the hosts of the volume and the effect of a restore at the peer, if it is stretched."""
         volume = self._volumes.get(facts.name)
         if volume is None or volume.control is None or not volume.control.replica.identity.is_stretched:
             return facts
+        is_forwarding = volume.control.replica.role is PairRole.S_VOL and facts.service is Service.READ_WRITE
+        if is_forwarding and at_peer is not None and at_peer.cause_kind is CauseKind.RESTORE:
+            facts = replace(facts, service=Service.REFUSED, cause=f"{at_peer.cause} at the other site")
         hosts = set(self._list_initiators(facts.lun)) - {PAIRCTL_INITIATOR_NAME}
         is_in_sync = volume.control.replica.state is PairState.PAIR
         missing = hosts.difference(at_peer.hosts) if at_peer is not None and is_in_sync else set()

@@ -12,6 +12,7 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from storage_model.health.report import Level
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
@@ -473,3 +474,14 @@ def test_rollback_invalidates_the_snapshots_unless_the_backup_was_of_a_stopped_a
     b.thread.run(b.pairs[1].replica.save_state_rollback())
     (record,) = (each for each in b.array.snapshots.list_records() if each.name == "one")
     assert record.state is (SnapshotState.VALID if was_stopped else SnapshotState.INVALID)
+
+
+def test_health_reports_no_service_at_the_s_vol_during_the_restore_of_a_stretched_pair(
+    stretched_pair: StretchedPair, pause: Pause
+) -> None:
+    take_snapshot(stretched_pair.a)
+    running_restore, peer = start(stretched_pair.a), stretched_pair.b
+    assert pause.reached.wait(60) and read(peer) is None
+    peer.thread.run(wait_until(lambda: peer.array.health().level is Level.NO_SERVICE))
+    pause.is_held = False
+    stretched_pair.a.thread.run(running_restore.wait())
