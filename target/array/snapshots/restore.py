@@ -148,7 +148,8 @@ class Restores:
         restored = self._volumes.list_controls(volumes)
         if len({id(each.group) for each in restored}) > 1:
             raise UserError(
-                "the volumes of the snapshot are now in different groups", fix="export it, and copy its data"
+                "the volumes of the snapshot are now in different groups",
+                fix="put them into one with pairctl volume set, or export the snapshot and copy its data",
             )
         controls = self._volumes.list_controls(self._volumes.keys())
         group = [each for each in controls if restored and each.group is restored[0].group]

@@ -12,6 +12,7 @@ from storage_model.management.volumes import VOLUME_LIST, ListedVolume, VolumeLi
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
+from storage_model.snapshot import SnapshotKind
 from target.configuration.volumes import Pending, check_name
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, Site, handles, step
@@ -40,6 +41,8 @@ class VolumeFacts(Message, frozen=True):
     used_by: tuple[str, ...]
     is_named_by_lun: bool
     """True if an access rule lists the volume's LUN."""
+    group_snapshots: tuple[str, ...]
+    """The usable snapshots that include other volumes too."""
 
     @property
     def has_pair(self) -> bool:
@@ -105,6 +108,13 @@ def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
         reserved_by=tuple(volume.list_reserving_hosts()),
         used_by=tuple(volume.list_users()),
         is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
+        group_snapshots=tuple(
+            each.name
+            for each in array.snapshots.list_records(volume=own.name)
+            if each.is_usable
+            and each.kind is SnapshotKind.USER
+            and array.snapshots.list_records(number=each.number)[1:]
+        ),
     )
 
 

@@ -259,6 +259,11 @@ async def _replicate_again(
     losses = (
         Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
         *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} for a moment") for host in s_vol.used_by),
+        *(
+            Loss(LossKind.SNAPSHOTS, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
+            for site, volume in replicas
+            for each in (volume.group_snapshots if settings.group != volume.settings.group else ())
+        ),
         *(_drop_registration(name, host) for host in dead_hosts),
     )
     await context.present(Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses))

@@ -213,3 +213,10 @@ async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: Ma
     await sites.linked()
     with pytest.raises(UserError, match="an earlier command for volume db has not completed"):
         await berlin.manage("volume add", name="db", size="4MiB", **SHOP)
+
+
+async def test_volume_leaves_the_group_of_a_snapshot_only_with_force(sites: ManagedSites) -> None:
+    await sites.berlin.manage("volume add", name="logs", size="1MiB", **SHOP)
+    await sites.berlin.manage("snapshot create", name="shop", snapshot="nightly")
+    with pytest.raises(UserError, match="snapshot nightly at berlin cannot be restored"):
+        await sites.paris.manage("volume set", name="logs", group="other")
