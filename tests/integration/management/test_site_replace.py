@@ -276,6 +276,7 @@ async def test_removed_site_is_locked_out_and_another_can_join(
     await new.join(token)
     await new.start()
     await new.until_linked()
+    assert "address already in use" not in survivor.log
     await survivor.manage("volume set", name="db", mode="stretched")
     await until_protected(survivor, new)
     assert (new.state / "db.img").read_bytes().startswith(b"x" * 512)
