@@ -74,7 +74,12 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
         return Plan((action,), tuple(list_snapshot_losses(doubt.records, site)))
     if has_same_data and (path is None or await access_store(path, partial(is_block_device, path))):
         raise UserError("--same-data works only for a regular file", fix="omit the option")
-    if path is not None and not has_same_data:
+    if has_same_data and doubt.volume_id:
+        raise UserError(
+            f"--same-data: {path} has the ID of another volume, so it is no copy of volume {name}",
+            fix="correct the path, or omit the option",
+        )
+    if path is not None:
         options = {"read_only": False, "thin": volume.thin, "is_served": False}
         await access_store(path, partial(probe_file, path, volume.size_bytes, volume.block_length, **options))
     if has_same_data:

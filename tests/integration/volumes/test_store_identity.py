@@ -15,7 +15,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import StatusFlag
 from target.array.array import Array
 from target.cli.check import check_start
-from target.volumes.volume_identity import read_volume_id
+from target.volumes.volume_identity import generate_volume_id, read_volume_id, write_volume_id
 from tests.support.array_process import running_array
 from tests.support.array_reload import reload_array
 from tests.support.loop_device import AttachLoop
@@ -181,3 +181,29 @@ async def test_copy_of_the_peers_file_gets_its_own_wwid(tmp_path: Path) -> None:
         copy = shutil.copy2(arrays.a.state / "data.vol", tmp_path / "copy.img")
         await manage(arrays.b.state, "volume add", name="copy", size="4MiB", file=str(copy))
         assert len({each["wwid"] for each in (await manage(arrays.b.state, "volume list"))["volumes"]}) == 2
+
+
+@pytest.mark.slow
+async def test_same_data_is_refused_for_a_file_of_another_volume_or_size(tmp_path: Path) -> None:
+    state, other_id = tmp_path / "state", generate_volume_id()
+    arguments = (
+        "--portal",
+        "127.0.0.1:0",
+        "--state-dir",
+        str(state),
+        "--volume",
+        "1MiB,name=v",
+        "--volume",
+        "1MiB,name=w",
+    )
+    async with running_array(tmp_path, *arguments):
+        pass
+    for name in "vw":
+        copy_without_attributes(state / f"{name}.img", keeps_mtime=False)
+    write_volume_id(state / "v.img", other_id)
+    os.truncate(state / "w.img", 4096)
+    async with running_array(tmp_path, *arguments):
+        for name, message in (("v", "has the ID of another volume"), ("w", "it has 4096 bytes")):
+            with pytest.raises(UserError, match=message):
+                await manage(state, "volume accept", name=name, same_data=True, force=True)
+    assert [read_volume_id(state / f"{name}.img") for name in "vw"] == [other_id, None]
