@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -102,7 +103,7 @@ async def open_backend(
     return backend
 
 
-def check_encryption(config: VolumeConfig, path: Path) -> None:
+def _check_encryption(config: VolumeConfig, path: Path) -> None:
     """Raise UserError if the file or device ``path`` cannot be encrypted as configured, or is and should not be."""
     if not config.encrypted:
         check_has_no_key(path)
@@ -114,8 +115,15 @@ def check_encryption(config: VolumeConfig, path: Path) -> None:
         )
 
 
+def check_existing_key(config: VolumeConfig, path: Path) -> None:
+    """Raise UserError if the key of ``path``, or its lack, would keep the volume from opening. Creates no key."""
+    _check_encryption(config, path)
+    if config.encrypted and os.path.exists(path) and os.path.getsize(path):
+        KeyFile.open(path)
+
+
 def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_space: Callable[[int], None]) -> Backend:
-    check_encryption(config, path)
+    _check_encryption(config, path)
     key = KeyFile.open(path) if config.encrypted else None  # first, so that a file without its key is not modified
     store = FileVolume.open(
         path,

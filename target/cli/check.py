@@ -20,7 +20,7 @@ from typing import cast
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from target.array.backends import Backend, BackingStore, check_encryption
+from target.array.backends import Backend, BackingStore, check_existing_key
 from target.array.offline_volumes import AbsentVolume
 from target.array.storage import METADATA_FILE, Storage
 from target.array.volumes import ServedVolumes
@@ -32,7 +32,6 @@ from target.configuration.volumes import VolumeConfig
 from target.scsi.device_server import DeviceServer
 from target.state.metadata_store import MetadataStore
 from target.state.state_directory import probe_state_directory
-from target.volumes.encrypted_volume import KeyFile
 from target.volumes.file_opening import probe_file
 from target.volumes.store_access import access_store
 from target.volumes.system_modules import import_system_module
@@ -129,9 +128,7 @@ def _probe_file(
     """Return the volume ID, or "" if the file has none yet, and its size in bytes. Raises UserError."""
     if not path.parent.exists() and str(path.parent) == array.state_dir and size_bytes is not None:
         return "", size_bytes  # a start creates the state directory
-    check_encryption(config, path)
-    if config.encrypted and os.path.exists(path) and os.path.getsize(path):
-        KeyFile.open(path)
+    check_existing_key(config, path)
     options = {"read_only": config.write_protected, "thin": config.thin, "is_served": is_served}
     return probe_file(path, size_bytes, config.block_length, **options)
 

@@ -14,8 +14,10 @@ from storage_model.management.stores import VOLUME_ACCEPT, AcceptRequest, Accept
 from storage_model.pair.record import with_rolled_back
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.array import Array
+from target.array.backends import check_existing_key
 from target.array.store_identity import ForeignStore
 from target.configuration.config import ArrayConfig
+from target.configuration.pair_parameters import check_backing_store
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Context, handles
@@ -80,8 +82,8 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
             fix="correct the path, or omit the option",
         )
     if path is not None:
-        options = {"read_only": False, "thin": volume.thin, "is_served": False}
-        await access_store(path, partial(probe_file, path, volume.size_bytes, volume.block_length, **options))
+        volume_id, size_bytes = await access_store(path, partial(_probe, volume, path))
+        check_backing_store(context.reloader.config, volume, volume_id, size_bytes, array.metadata.load_known_pairs())
     if has_same_data:
         risk = Loss(LossKind.DATA, f"the replicas of pair {pair} differ unnoticed if {path} is not an exact copy")
         return Plan((f"{action}, with its WWID and its snapshots",), (risk,) if pair else ())
@@ -90,6 +92,12 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
     else:
         loss = Loss(LossKind.DATA, f"the next resync of pair {pair} overwrites {path or volume.remote_url}")
     return Plan((action,), (loss, *list_snapshot_losses(array.snapshots.list_records(volume=name), site)))
+
+
+def _probe(volume: VolumeConfig, path: Path) -> tuple[str, int]:
+    """Return the ID and the size in bytes of a store. Blocks; raises UserError unless ``volume`` could open it."""
+    check_existing_key(volume, path)
+    return probe_file(path, volume.size_bytes, volume.block_length, read_only=False, thin=volume.thin, is_served=False)
 
 
 def list_snapshot_losses(records: Sequence[SnapshotRecord], site: str) -> Iterator[Loss]:

@@ -168,6 +168,10 @@ async def test_foreign_replica_is_not_resynced_until_it_is_accepted(tmp_path: Pa
         assert "is not the disk that holds this site's replica" in health and "pairctl resync" not in health
         with pytest.raises(UserError, match="the next resync of pair data overwrites"):
             await manage(b.state, "volume accept", name="data")
+        (key := file.with_name("data.vol.key")).touch()
+        with pytest.raises(UserError, match="so the volume is encrypted"):
+            await manage(b.state, "volume accept", name="data", force=True)
+        key.unlink()
         assert read_volume_id(file) is None
         assert "resync" in (await manage(b.state, "volume accept", name="data", force=True))["problem"]
         status = await b.status(0)
