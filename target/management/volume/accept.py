@@ -21,6 +21,8 @@ from target.configuration.pair_parameters import check_backing_store
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Context, handles
+from target.replication.control.store_change import has_own_writes
+from target.replication.replica.replica import Replica
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.volumes.block_device import is_block_device
 from target.volumes.file_opening import probe_file
@@ -88,16 +90,25 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
         risk = Loss(LossKind.DATA, f"the replicas of pair {pair} differ unnoticed if {path} is not an exact copy")
         return Plan((f"{action}, with its WWID and its snapshots",), (risk,) if pair else ())
     if pair is None:
-        loss = Loss(LossKind.HOST_DISK, f"the hosts of volume {name} get other data, under a new WWID")
+        losses = [Loss(LossKind.HOST_DISK, f"the hosts of volume {name} get other data, under a new WWID")]
     else:
-        loss = Loss(LossKind.DATA, f"the next resync of pair {pair} overwrites {path or volume.remote_url}")
-    return Plan((action,), (loss, *list_snapshot_losses(array.snapshots.list_records(volume=name), site)))
+        losses = [Loss(LossKind.DATA, f"the next resync of pair {pair} overwrites {path or volume.remote_url}")]
+        losses += list_replica_losses(array, pair, None)
+    return Plan((action,), (*losses, *list_snapshot_losses(array.snapshots.list_records(volume=name), site)))
 
 
 def _probe(volume: VolumeConfig, path: Path) -> tuple[str, int]:
     """Return the ID and the size in bytes of a store. Blocks; raises UserError unless ``volume`` could open it."""
     check_existing_key(volume, path)
     return probe_file(path, volume.size_bytes, volume.block_length, read_only=False, thin=volume.thin, is_served=False)
+
+
+def list_replica_losses(array: Array, pair: str, replica: Replica | None) -> Iterator[Loss]:
+    """Yield the losses if the local ``replica`` of ``pair``, which is None while offline, is discarded."""
+    record = array.metadata.load_pair(pair) if replica is None else replica.record
+    if has_own_writes(record, array.config.serial, replica):
+        peer = array.config.peer_site_name
+        yield Loss(LossKind.DATA, f"pair {pair} loses its only current replica, which has writes that {peer} lacks")
 
 
 def list_snapshot_losses(records: Sequence[SnapshotRecord], site: str) -> Iterator[Loss]:

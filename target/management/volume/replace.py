@@ -31,13 +31,18 @@ from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.catalog.volume_drop_in import probe_file_data
 from target.management.context import Context, Site, handles, require_trusted_link, step
-from target.management.volume.accept import adopt_store, find_path, list_snapshot_losses, renew_wwid
+from target.management.volume.accept import (
+    adopt_store,
+    find_path,
+    list_replica_losses,
+    list_snapshot_losses,
+    renew_wwid,
+)
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
     check_settled,
     find_source_problem,
     hand_over_p_vol,
-    has_own_writes,
     locked_for_store_change,
     start_rebuild,
 )
@@ -239,13 +244,11 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
             if is_final:
                 raise
         else:
-            record, texts = array.metadata.load_pair(name) if replica is None else replica.record, []
-            if has_own_writes(record, array.config.serial, replica):
-                texts.append(f"pair {name} loses its only current replica, which has writes that {peer} lacks")
+            losses = list(list_replica_losses(array, name, replica))
             if defect:
-                texts.append(f"pair {name} keeps only the replica at {peer}, which {defect}")
-            if is_final or not texts:
-                return [Loss(LossKind.DATA, text) for text in texts]
+                losses.append(Loss(LossKind.DATA, f"pair {name} keeps only the replica at {peer}, which {defect}"))
+            if is_final or not losses:
+                return losses
         await asyncio.sleep(POLL_SECONDS)
 
 

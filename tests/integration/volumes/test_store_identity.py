@@ -12,6 +12,7 @@ from scripts.harness.configuration import PairSpec
 from storage_model.errors import UserError
 from storage_model.health.facts import CauseKind
 from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.array.array import Array
 from target.cli.check import check_start
@@ -211,3 +212,17 @@ async def test_same_data_is_refused_for_a_file_of_another_volume_or_size(tmp_pat
             with pytest.raises(UserError, match=message):
                 await manage(state, "volume accept", name=name, same_data=True, force=True)
     assert [read_volume_id(state / f"{name}.img") for name in "vw"] == [other_id, None]
+
+
+@pytest.mark.slow
+async def test_accept_warns_that_it_gives_up_the_only_current_replica(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        a = arrays.a
+        await arrays.create()
+        await a.control(0, PairOut.SPLIT)
+        assert (await a.write(0, 0, OLD)).status == 0
+        await a.stop()
+        copy_without_attributes(a.state / "data.vol", keeps_mtime=False)
+        await a.start()
+        with pytest.raises(UserError, match="loses its only current replica"):
+            await manage(a.state, "volume accept", name="data")
