@@ -155,13 +155,16 @@ def derive_wwid(wwid: str, number: int) -> str:
 class PendingRestore(Stored, frozen=True):
     """The changes that an operator's restore of a suspended P-VOL makes to the following epochs.
 
-    The peer may be unreachable, so they apply to the P-VOL at once, and reach the S-VOL with the resync.
+    The peer may be unreachable, so they apply to the P-VOL at once, and reach the S-VOL with the resync. A return to
+    the data of a stale S-VOL counts as a restore.
     """
 
     wwid: str = ""
     """The WWID of the restored data, or "" if it is that of the committed epoch."""
     should_arm: bool = False
     """True for a quorum volume that was armed before the restore."""
+    was_peer_stale: bool = False
+    """True if the S-VOL lacked data of the P-VOL even before the latest restore of a snapshot."""
 
 
 class PairRecord(Stored, frozen=True):

@@ -66,12 +66,19 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
 def list_abort_losses(array: Array, records: Sequence[SnapshotRecord]) -> tuple[Loss, ...]:
     """Return the losses of giving up the restore of a snapshot."""
     volumes, peer = [each.volume for each in records], array.config.peer_site_name
-    paired = [each.replica.identity.volume_name for each in array.restores.find_pairs(volumes).paired]
+    pairs = array.restores.find_pairs(volumes)
+    paired = [each.replica.identity.volume_name for each in pairs.paired]
     outcomes = (
         (paired, f"is replaced with that of {peer}, which lacks any writes since the pairs were last in sync"),
         ([each for each in volumes if each not in paired], "is served half restored"),
     )
-    return tuple(Loss(LossKind.DATA, f"the data of {', '.join(names)} {text}") for names, text in outcomes if names)
+    losses = [Loss(LossKind.DATA, f"the data of {', '.join(names)} {text}") for names, text in outcomes if names]
+    return (*losses, *(describe_wwid_loss(each.replica.identity.name) for each in pairs.list_reverted()))
+
+
+def describe_wwid_loss(pair: str) -> Loss:
+    """Return the loss for the hosts of a pair that returns to the older data of its S-VOL."""
+    return Loss(LossKind.HOST_DISK, f"the hosts of pair {pair} get older data, under a new WWID, and must rescan")
 
 
 async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], str]) -> T:

@@ -8,6 +8,7 @@ that no epoch that mirrors can commit.
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
@@ -18,6 +19,7 @@ from storage_model.pair.resync_image import was_suspended_with
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
+from target.replication.control.store_change import make_wwid_change, needs_new_wwid
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.replication.replica.replica import Replica
 from target.replication.resync.images import describe_inconsistency
@@ -112,8 +114,9 @@ class RestoredPairs:
             for control in self._restored:
                 if (replica := control.replica).role is not PairRole.SMPL:
                     ranges = await list_changes(replica.identity.volume_name)
-                    if replica.record.pending_restore is None:
-                        await replica.save_pending_restore(PendingRestore(should_arm=control in self.armed))
+                    pending = replica.record.pending_restore or PendingRestore(should_arm=control in self.armed)
+                    was_peer_stale = needs_new_wwid(replica.record, control.serial)
+                    await replica.save_pending_restore(replace(pending, was_peer_stale=was_peer_stale))
                     await control.pair.p_vol.admit_unmirrored_write()
                     await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
 
@@ -135,10 +138,22 @@ class RestoredPairs:
                     return
             await sleep(_RETRY_SECONDS)
 
+    def list_reverted(self) -> list[PairControl]:
+        """Return the pairs that an abort takes back to data that is older than that from before the restore."""
+        return [
+            each
+            for each in self.paired
+            if (pending := each.replica.record.pending_restore) is not None
+            and pending.was_peer_stale
+            and needs_new_wwid(each.replica.record, each.serial)
+        ]
+
     async def mark_damaged(self) -> None:
         """Durably mark the replicas as rolled back, so that a half-restored one is neither served nor copied."""
         for control in self._restored:
             async with control.replica.change_lock:
+                if control in self.list_reverted():
+                    await control.replica.save_pending_restore(make_wwid_change(control.replica.record))
                 await control.replica.save_rolled_back({control.serial})
 
     def check_peer_usable(self) -> None:

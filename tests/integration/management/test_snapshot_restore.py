@@ -13,6 +13,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.health.report import Level
+from storage_model.management.plan import LossKind
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
@@ -22,6 +23,7 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
+from target.management.snapshots import list_abort_losses
 from target.management.volume.replace import check_source
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
@@ -405,6 +407,30 @@ def test_restore_that_is_stuck_on_a_full_disk_is_aborted_in_favour_of_the_peer(
     pause.error = None
     restore(a)
     assert read_file(tmp_path, "a") == b"aa"
+
+
+@pytest.mark.parametrize("change", ["write", "restore"])
+def test_abort_in_favour_of_a_stale_peer_gives_a_new_wwid(
+    array_pair: ArrayPair, pause: Pause, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    a, b, pause.is_held = array_pair.a, array_pair.b, False
+    take_snapshot(a, lun=1)
+    known = {get_wwid(a, 1)}
+    request(a, PairVerb.SPLIT)
+    monkeypatch.setattr(RestoredPairs, "resync", AsyncMock())
+    if change == "restore":
+        restore(a)
+        known.add(get_wwid(a, 1))
+    else:
+        fill(a, b"c", lun=1)
+    pause.error = SpaceExhausted("disk full")
+    with pytest.raises(UserError, match="the volumes stay not ready"):
+        restore(a)
+    losses = a.thread.call(lambda: list_abort_losses(a.array, find_snapshot(a.array, "data", "one")))
+    assert [each.kind for each in losses] == [LossKind.DATA, LossKind.HOST_DISK]
+    a.thread.run(a.array.restores.abort(1))
+    array_pair.wait_until(lambda: a.status(1).state is b.status(1).state is PairState.PAIR, what="the resync")
+    assert read_file(tmp_path, "a") == b"bb" and get_wwid(a, 1) == get_wwid(b, 1) not in known
 
 
 def test_running_restore_stops_for_an_abort(array_pair: ArrayPair, pause: Pause, tmp_path: Path) -> None:

@@ -108,6 +108,27 @@ async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_spl
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_offline", [False, True])
+async def test_p_vol_that_is_rebuilt_from_a_stale_s_vol_gets_a_new_wwid(tmp_path: Path, is_offline: bool) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await a.control(0, PairOut.SPLIT)
+        await write(a, 0, 7, RECORD)
+        old = await read_wwid(a)
+        if is_offline:
+            await a.stop()
+            (a.state / "data.vol").unlink()
+            await a.start()
+            await wait_until(lambda: "is up" in a.log.rpartition("is missing")[2], what="the link")
+        with pytest.raises(UserError, match="get older data, under a new WWID"):
+            await replace(a, a)
+        assert (await replace(a, a, force=True))["state"] == "PAIR"
+        assert is_offline or sense_of(await a.write(0, 8, RECORD)) == (5, 0x2500)
+        assert await read_wwid(a) == await read_wwid(b) != old
+
+
+@pytest.mark.slow
 async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         a, b, file = arrays.a, arrays.b, tmp_path / "new.img"
