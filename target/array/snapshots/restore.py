@@ -42,6 +42,8 @@ class Restore:
     done_bytes: int = 0
     is_aborted: bool = False
     task: asyncio.Task[None] = field(init=False)
+    abandoned: asyncio.Future[None] = field(default_factory=asyncio.Future)
+    """Done if ``task`` was left behind, because its I/O hangs on a replaced store."""
 
     @property
     def volumes(self) -> list[str]:
@@ -53,7 +55,12 @@ class Restore:
 
     async def wait(self) -> None:
         """Wait until the volumes are restored. Cancelling this does not cancel the restore. Raises UserError."""
-        await asyncio.shield(self.task)
+        await asyncio.wait([self.task, self.abandoned], return_when=asyncio.FIRST_COMPLETED)
+        if self.abandoned.done():
+            raise UserError(
+                f"{self.label} was not restored: its disk hangs, and was replaced", fix="see pairctl health"
+            )
+        self.task.result()
 
     def check_wanted(self) -> None:
         """Raise UserError after an abort. A cancellation would leave a write in flight, to land at any time."""
@@ -109,7 +116,7 @@ class Restores:
         number, pairs = restore.records[0].number, self.find_pairs(restore.volumes)
         self.running[number] = restore
         restore.task = asyncio.create_task(self._run(restore, pairs, work))
-        restore.task.add_done_callback(partial(self._on_ended, number))
+        restore.task.add_done_callback(partial(self._on_ended, restore))
 
     async def abort(self, number: int) -> None:
         """Stop the restore of a snapshot. If it has changed its volumes, give them up. Raises UserError or VolumeError.
@@ -122,7 +129,7 @@ class Restores:
             if not (await asyncio.wait([restore.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
                 raise UserError(
                     f"{restore.label}: the restore still waits for the disk, and stops when that responds",
-                    fix="see pairctl health, and repeat the command",
+                    fix="repeat the command then, or see pairctl health for the replacement of a replica's disk",
                 )
             if not restore.task.cancelled() and restore.task.exception() is None:
                 raise UserError(f"{restore.label}: the restore has just finished")
@@ -132,6 +139,29 @@ class Restores:
                 raise UserError(f"{restore.label}: its restore has been started again", fix="repeat the command")
             self._start_task(restore, self._give_up)
             await restore.wait()
+
+    async def abandon(self, volume: str) -> None:
+        """Abort the restore of ``volume``, if it has one, after its store has been replaced.
+
+        I/O that hangs on the old store is left behind. Raises UserError or VolumeError.
+        """
+        for restore in [each for each in self.running.values() if volume in each.volumes]:
+            restore.is_aborted = True
+            if (await asyncio.wait([restore.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
+                continue
+            for other in restore.volumes:
+                if other != volume and self._volumes.require(other).is_stalled:  # a late write would damage it
+                    raise UserError(
+                        f"volume {volume} has its new store, but its restore still waits for the disk of {other}",
+                        fix="replace that one next, or repeat the command when it responds",
+                    )
+            restore.abandoned.set_result(None)
+            restore.task.cancel()  # a blocking write delays this until the old disk responds
+            self.running.pop(restore.records[0].number, None)
+            if await self._is_unchanged(restore):
+                self._make_ready(restore)
+        if (record := self._snapshots.find_unfinished_restore(volume)) is not None:
+            await self.abort(record.number)
 
     async def stop(self) -> None:
         """Cancel all restores. They continue after the next start."""
@@ -187,6 +217,8 @@ class Restores:
         try:
             await work(restore, pairs)
         except (UserError, VolumeError) as error:
+            if restore.abandoned.done():
+                return
             cause = UserError.of(error)
             if any(unit.is_restoring for unit in units) and not await self._is_unchanged(restore):
                 failure = UserError(
@@ -287,8 +319,9 @@ class Restores:
         await snapshots.write_back(number, on_progress)
         log.info("%s: the volumes are restored", restore.label)
 
-    def _on_ended(self, number: int, task: asyncio.Task[None]) -> None:
-        restore = self.running.pop(number)
+    def _on_ended(self, restore: Restore, task: asyncio.Task[None]) -> None:
+        if not restore.abandoned.done():
+            del self.running[restore.records[0].number]
         if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, UserError):
             log.error("%s: internal error in the restore: %r", restore.label, error)
 

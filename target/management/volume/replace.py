@@ -31,6 +31,7 @@ from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.catalog.volume_drop_in import probe_file_data
 from target.management.context import Context, Site, handles, require_trusted_link, step
+from target.management.snapshots import list_abort_losses
 from target.management.volume.accept import (
     adopt_store,
     find_path,
@@ -132,6 +133,7 @@ async def replace_store(context: Context, request: _Order) -> ReplaceResult:
         if find_path(config, _find_replica(config, volume.name)[0]) != path:
             await context.apply(_make_drop_in(context, volume.name, volume.file))
         if control.replica.is_rolled_back:
+            await context.array.restores.abandon(volume.name)
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
         return ReplaceResult(volume.name, context.site, str(path), None, False, False, "")
     was_armed, old = control is not None and control.replica.is_armed, volume.remote_url or find_path(config, volume)
@@ -217,12 +219,15 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
         has_own_data = await _is_in_use(path, volume, size_bytes)
         space.append(SpaceNeed(site, str(path), await _estimate_space(path, volume, old, size_bytes)))
         losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
+    if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:
+        losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
     if has_own_data:
         losses.append(Loss(LossKind.DATA, f"the data in {path} is overwritten"))
     if is_intact and status.state is PairState.PAIR:
         losses.append(Loss(LossKind.REDUNDANCY, f"volume {volume.name} has only one replica until the copy has ended"))
     action = f"copy volume {volume.name} from {config.peer_site_name} to {path} at {site}"
-    return _Move(volume, pair, path, size_bytes, Plan((action,), tuple(losses), tuple(space)), is_done, discards_writes)
+    plan = Plan((action,), tuple(dict.fromkeys(losses)), tuple(space))
+    return _Move(volume, pair, path, size_bytes, plan, is_done, discards_writes)
 
 
 async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -> list[Loss]:
@@ -403,6 +408,8 @@ async def _switch(context: Context, move: _Move) -> None:
                 f"volume {volume.name} has its new file, but stays offline",
                 fix=f"see pairctl health. If another volume of group {pair.group} is lost too, replace that one next",
             )
+        if control is not None:
+            await array.restores.abandon(volume.name)
         await start_rebuild(successor, asyncio.sleep, force=force)
     for name, replica in list(successor.group.replicas.items()) if control is None else ():
         if replica.is_rolled_back and not await has_data(replica.volume):  # replaced while the group stayed offline

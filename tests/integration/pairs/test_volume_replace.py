@@ -203,6 +203,32 @@ async def test_stalled_disk_is_replaced_while_its_io_hangs(
 
 
 @pytest.mark.slow
+async def test_disk_that_hangs_during_a_restore_is_replaced(
+    disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    (state := tmp_path / "state-a").mkdir()
+    (disk / "data.vol").write_bytes(bytes(4 << 20))
+    (state / "data.vol").symlink_to(disk / "data.vol")
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        a = arrays.a
+        await arrays.create()
+        await manage(a.state, "snapshot create", name="data", snapshot="empty")
+        await write(a, 0, 7, RECORD)
+        await a.control(0, PairOut.SPLIT)
+        with frozen(require_tool("fsfreeze"), disk):
+            restore = asyncio.create_task(
+                manage(a.state, "snapshot restore", name="data", snapshot="empty", force=True)
+            )
+            await wait_until(lambda: "valid -> restoring" in a.log, what="the restore")
+            assert (await replace(a, a, force=True))["state"] == "PAIR"
+            with pytest.raises(UserError, match="its disk hangs, and was replaced"):
+                await restore
+        await arrays.mirroring()
+        assert (state / "data.2.img").read_bytes() == arrays.b.file("data")
+        assert RECORD in arrays.b.file("data") and "Traceback" not in a.log + arrays.b.log
+
+
+@pytest.mark.slow
 async def test_repeated_command_completes_after_a_kill(arrays: PairOfArrays, tmp_path: Path) -> None:
     a, b = arrays.a, arrays.b
     await arrays.create()
