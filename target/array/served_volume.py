@@ -54,7 +54,7 @@ from target.state.metadata_store import VolumeReservationStore
 from target.volumes.block_device import is_missing_device
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
-from target.volumes.volume_identity import read_volume_id
+from target.volumes.volume_identity import generate_volume_id, read_volume_id
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
@@ -140,10 +140,22 @@ class ServedVolume:
         problem = "the volume file was modified or restored while the array did not serve it" if has_changed else ""
         snapshot_filter, side_files = await _open_filter(context, config, backend, problem)
         try:
-            return cls(context, config, backend, snapshot_filter, side_files, was_replica=stored is not None)
+            volume = cls(context, config, backend, snapshot_filter, side_files, was_replica=stored is not None)
+            if has_changed and stored is None and volume._is_old_data_known():
+                log.warning("volume %s: %s; it gets a new WWID, and its hosts must rescan", config.name, problem)
+                await volume.set_wwid(generate_volume_id())
+            return volume
         except BaseException:
             await _close_filter(context, config, side_files)
             raise
+
+    def _is_old_data_known(self) -> bool:
+        """Return True if the volume has snapshots, or a host has not logged out since it used the volume."""
+        identities, records = (
+            self._context.server.lun_identities,
+            self._context.snapshots.list_records(volume=self.name),
+        )
+        return bool(records or identities.list_users(self.unit) or identities.list_lost_users(self.unit))
 
     def _make_unit(self) -> LogicalUnit:
         """Return the unpaired LU with its persistent reservations. It accepts APTPL only if they can persist."""

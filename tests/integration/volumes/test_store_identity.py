@@ -11,6 +11,7 @@ import pytest
 from scripts.harness.configuration import PairSpec
 from storage_model.errors import UserError
 from storage_model.health.facts import CauseKind
+from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
@@ -58,6 +59,22 @@ async def test_files_that_lost_only_their_attributes_keep_wwids_and_snapshots(tm
     assert read_volume_id(tmp_path / "v.img") is None
     async with running(tmp_path, volume + OTHER) as array:
         assert [unit.identity for unit in array.units.values()] == wwids and await read_snapshot(array, number) == OLD
+
+
+@pytest.mark.parametrize("dependant", [None, "host", "snapshot"])
+async def test_modified_file_gets_a_new_wwid_if_its_old_data_is_known(tmp_path: Path, dependant: str | None) -> None:
+    async with running(tmp_path) as array:
+        old, identities, nexus = array.units[0].identity, array.server.lun_identities, ITNexus("iqn.host", bytes(6))
+        identities.on_nexus_established(nexus)
+        identities.record_use(nexus, array.units[0])
+        identities.on_nexus_lost(nexus, logged_out=dependant != "host")
+        if dependant == "snapshot":
+            await snapshot_and_overwrite(array)
+    os.utime(tmp_path / "v.img", (0, 0))
+    async with running(tmp_path) as array:
+        assert ((new := array.units[0].identity) == old) is (dependant is None)
+    async with running(tmp_path) as array:
+        assert array.units[0].identity == new
 
 
 async def test_swapped_files_are_offline_until_they_are_back(tmp_path: Path) -> None:
