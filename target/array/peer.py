@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
@@ -89,12 +89,13 @@ class Peer:
         rpc_handler: RpcHandler,
         on_rpc_opened: Callable[[], None],
         on_hold_changed: Callable[[], None],
+        on_rolled_back: Callable[[], Awaitable[None]],
     ) -> None:
         self.sites = sites
         self.rpc: RpcConnection | None = None
         """The channel for management commands; None while the link is down."""
         self._rpc_handler = rpc_handler
-        self._on_rpc_opened = on_rpc_opened
+        self._on_rpc_opened, self._on_rolled_back = on_rpc_opened, on_rolled_back
         self.controls: dict[str, PairControl] = {}
         self._by_ldev: dict[int, PairControl] = {}
         self._config = config
@@ -460,6 +461,8 @@ class Peer:
                 " and ".join(map(self.sites.of, sorted(serials))),
                 ", ".join(replica.identity.name for replica in replicas),
             )
+        if hello.peer_serial in serials:
+            await self._on_rolled_back()
         for replica in replicas:
             if replica.identity.serial in serials:
                 await replica.save_state_rollback()

@@ -14,6 +14,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from tests.support.management import manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 
 OLD, NEW = b"O" * BLOCK, b"N" * BLOCK
@@ -59,6 +60,17 @@ async def test_s_vol_restored_from_a_backup_gets_a_full_resync(arrays: PairOfArr
     await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
     await arrays.mirroring()
     assert arrays.equal() and arrays.b.file("data")[8 * BLOCK : 9 * BLOCK] == NEW
+
+
+@pytest.mark.slow
+async def test_rollback_invalidates_the_snapshots_of_an_unpaired_volume(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await manage(arrays.b.state, "volume add", name="scratch", size="1MiB")
+    await manage(arrays.b.state, "snapshot create", name="scratch", snapshot="s")
+    await roll_back(arrays, arrays.b)
+    await wait_until(
+        lambda: "snapshot s of volume scratch: valid -> invalid: the state" in arrays.b.log, what="the log"
+    )
 
 
 async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s_vol(arrays: PairOfArrays) -> None:

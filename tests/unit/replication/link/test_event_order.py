@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -56,6 +57,7 @@ async def peer(store: HeldStore) -> AsyncIterator[Peer]:
         reject_call,
         lambda: None,
         lambda: None,
+        AsyncMock(),
     )
     peer.link.on_connected(NEW_PEER)
     yield peer
