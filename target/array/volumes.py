@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
 from storage_model.nexus import normalise_name
-from storage_model.snapshot import SnapshotKind, SnapshotState
+from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
 from target.array.offline_volumes import (
@@ -45,7 +45,7 @@ from target.configuration.reload import check_new_size
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.iscsi.access import AccessRule
-from target.runtime.background_tasks import BackgroundTasks, gather_all
+from target.runtime.background_tasks import BackgroundTasks, RunningTasks, gather_all
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -66,6 +66,7 @@ log = logging.getLogger("pairvol.array")
 START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after a crash, before it continues in parallel
 CLOSE_TIMEOUT_SECONDS = 5.0  # how long a reload waits for the disk of a volume that it removes
 REVOCATION_WAIT_SECONDS = 2.0  # how long it waits for the exports of a removed host to end
+UNEXPORT_WAIT_SECONDS = 10.0  # how long a command waits for the deletion of an export's overlay
 
 
 class ServedVolumes(Mapping[str, ServedVolume]):
@@ -99,6 +100,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             free_space=lambda volume: self.exports.discard_overlays(volume),
         )
         self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)
+        self._unexports = RunningTasks()  # at most one for each snapshot
         self.copy_throttle = make_throttle(config.copy_rate)
         free_space = partial(self._drop_resync_images, asyncio.get_running_loop())
         self._context = VolumeContext(
@@ -455,6 +457,19 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         if revoked := hosts - admitted:
             self._context.tasks.add(task := asyncio.create_task(self.exports.revoke(revoked)))
             await asyncio.wait([task], timeout=REVOCATION_WAIT_SECONDS)
+
+    async def unexport(self, record: SnapshotRecord) -> None:
+        """End the export of a snapshot. Raises UserError or VolumeError.
+
+        If the disk of an overlay is stalled, its deletion continues in the background.
+        """
+        self._unexports.add(task := asyncio.create_task(self.exports.unexport(record)))
+        if (await asyncio.wait([task], timeout=UNEXPORT_WAIT_SECONDS))[0]:
+            task.result()
+        elif any(each.export for each in self.snapshots.list_records(number=record.number)):
+            raise UserError(
+                "the state directory does not respond; the export ends when it does", fix="see pairctl health"
+            )
 
     def _is_sanitizing(self, name: str) -> bool:
         running = self[name].unit.operation if name in self else None

@@ -6,6 +6,7 @@ import struct
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
@@ -205,6 +206,20 @@ async def test_export_ends_with_the_hand_written_rule_of_its_host(tmp_path: Path
             await reload_array(array, make_config(tmp_path, make_rules("*")))
     async with running(tmp_path, make_rules(APP if is_stopped else BACKUP)) as array:
         assert not array.volumes.exports.list_luns()
+
+
+async def test_export_ends_although_the_disk_of_its_overlay_hangs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path) as array:
+        await array.snapshots.export(await snapshot_and_overwrite(array), {"v": SnapshotExport(BACKUP, 1, "0" * 32)})
+        responds = asyncio.Event()
+        monkeypatch.setattr(array.snapshots.get_snapshots("v").overlays, "delete", lambda number: responds.wait())
+        monkeypatch.setattr("target.array.volumes.UNEXPORT_WAIT_SECONDS", 0.1)
+        monkeypatch.setattr(array.metadata, "save_snapshots", AsyncMock())  # a slow save would exceed that time
+        await asyncio.wait_for(array.volumes.unexport(array.snapshots.list_records()[0]), 60)
+        assert 1 not in array.server.logical_units
+        responds.set()
 
 
 async def test_lun_that_the_host_remembers_is_the_last_choice(tmp_path: Path) -> None:
