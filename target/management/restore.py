@@ -20,7 +20,7 @@ from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import POLL_SECONDS, SETTLE_SECONDS, RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.management.context import Context, PeerUnavailable, handles, step
+from target.management.context import Context, PeerUnavailable, handles, is_link_trusted, step
 from target.management.snapshots import (
     check_disks_respond,
     check_names,
@@ -31,6 +31,7 @@ from target.management.snapshots import (
 )
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
+from target.volumes.store_access import StoreUnresponsive
 
 MAX_NAMED_HOSTS = 8
 
@@ -156,16 +157,21 @@ async def _query_peer(context: Context, pairs: RestoredPairs, sizes: Mapping[str
 
 @step("snapshot.restore-effects", is_read_only=True)
 async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerEffects:
-    """Return the hosts of the pairs, and the space for their resync. Only a resync image may be dropped for space."""
+    """Return the hosts of the pairs, and the space for their resync. Only a resync image may be dropped for space.
+
+    A hung disk needs no space, because it gets no resync until it is repaired.
+    """
     array, needs = context.array, {}
     for pair in array.config.pairs:
         if (size := request.sizes.get(pair.name)) is not None:
-            await check_disks_respond(array, [pair.volume])
             kinds = {each.kind for each in array.snapshots.list_records(volume=pair.volume) if not each.problem}
             copied_bytes = size.overwritten_bytes if SnapshotKind.USER in kinds else 0
             needs[pair.volume] = _count_growth(array.volumes.require(pair.volume), size) + copied_bytes
-    is_trusted = array.peer is not None and array.peer.link.is_trusted  # the needs reveal paths
-    return _PeerEffects(_find_hosts(context, list(needs)), await list_space_needs(context, needs) if is_trusted else ())
+    space: tuple[SpaceNeed, ...] = ()
+    with suppress(StoreUnresponsive):
+        await check_disks_respond(array, needs)
+        space = await list_space_needs(context, needs) if is_link_trusted(array) else ()  # the needs reveal paths
+    return _PeerEffects(_find_hosts(context, list(needs)), space)
 
 
 def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:

@@ -12,17 +12,19 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from storage_model.formats import to_json_value
 from storage_model.health.report import Level
 from storage_model.management.plan import LossKind
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_status import StatusFlag
-from storage_model.snapshot import SnapshotRecord, SnapshotState
+from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
+from target.management.restore import _find_peer_effects
 from target.management.snapshots import list_abort_losses
 from target.management.volume.replace import check_source
 from target.snapshots import write_back
@@ -30,6 +32,7 @@ from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory
 from target.testing import IscsiArray, start_array
 from target.testing.sites import ArrayPair, Site, StretchedPair
+from target.volumes.store_access import StoreUnresponsive
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, make_config, running, snapshot_and_overwrite
 
 LBAS = (0, 4096)
@@ -287,6 +290,18 @@ def test_replica_that_is_being_restored_is_no_source_for_a_new_store(array_pair:
     assert pause.reached.wait(30)
     with pytest.raises(UserError, match="the only other replica is being restored"):
         a.thread.run(check_source.execute(Mock(array=a.array), {"pair": "data"}))
+
+
+def test_hung_disk_at_the_peer_does_not_refuse_a_restore(
+    array_pair: ArrayPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    b = array_pair.b
+    monkeypatch.setattr(b.array.volumes["data"], "check_responds", AsyncMock(side_effect=StoreUnresponsive("stalled")))
+    context = Mock(array=b.array, site="b")
+    with b.device(1, host="app") as device:
+        device.send("12 01 83 00ff 00", read=255)
+        effects = b.thread.run(_find_peer_effects.execute(context, {"sizes": {"data": to_json_value(RestoreSize())}}))
+    assert "app at b" in str(effects)
 
 
 def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause: Pause) -> None:
