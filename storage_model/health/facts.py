@@ -78,7 +78,9 @@ class VolumeFacts(Message, frozen=True):
     image_problem: str = ""
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
     restore_command: str = ""
-    """The command that continues the volume's unfinished restore, if its snapshot is intact."""
+    """The command that continues the volume's unfinished restore or, with ``--abort``, ends it."""
+    can_continue_restore: bool = True
+    """False if the snapshot of that restore has become invalid."""
     has_snapshots: bool = False
     """True if an operator's snapshot of the volume is valid at this site."""
     hosts: tuple[str, ...] = ()

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from storage_model.health.facts import CauseKind, Service
 from storage_model.health.report import Finding, Fix, Kind
-from storage_model.health.service_findings import suggest_replacement
+from storage_model.health.service_findings import list_stalled_sites, suggest_replacement
 from storage_model.health.snapshot_findings import check_resync_image
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes, format_exact_size
@@ -156,6 +156,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the replicas reconnect"
     inconsistent = [_site_of(view, side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
+    can_resync = is_connected and not list_stalled_sites(view)
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         if not view.is_armed:
             loss = f" and discard all writes at {_site_of(view, 's')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
@@ -171,11 +172,11 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
         if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
             text = f"superseded: {current} took over without the replica at {stale}"
             outlook = outlook and f"{outlook}, unless it has writes that {current} lacks"
-        fixes = suggest_resync(view, _IF_SUSPENDED, current) if is_connected else ()
+        fixes = suggest_resync(view, _IF_SUSPENDED, current) if can_resync else ()
         yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
         source = "" if view.has(StatusFlag.S_VOL_WRITABLE) else _site_of(view, "p")
-        fixes = suggest_resync(view, _IF_SUSPENDED, source) if is_connected else ()
+        fixes = suggest_resync(view, _IF_SUSPENDED, source) if can_resync else ()
         yield view.report(Kind.SUSPENDED, "replication is suspended", outlook, *fixes, since=since)
 
 

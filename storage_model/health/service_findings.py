@@ -58,15 +58,22 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
         elif volume.cause_kind is CauseKind.FOREIGN_STORE:
             fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
     elif volume.cause_kind is CauseKind.RESTORE:
-        fixes = (Fix("To see the state of the snapshot", "pairctl snapshot list"),)
-        if volume.restore_command:
-            fixes = (
-                Fix(f"To wait for it or, after fixing an error, to continue it, at {site}", volume.restore_command),
-            )
+        fixes = tuple(_suggest_end_of_restore(view, site, volume))
     elif volume is view.volume:
         detail = _add_risk(view, detail)
     text = f"{_REFUSALS[volume.service]} at {site}"
     return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
+
+
+def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
+    if not (command := volume.restore_command):
+        yield Fix("To see the state of the snapshot", "pairctl snapshot list")
+        return
+    if volume.can_continue_restore:
+        yield Fix(f"To wait for it or, after fixing an error, to continue it, at {site}", command)
+    if volume.disk is not DiskState.STALLED:  # an abort waits for the disk
+        connected = f", once {view.peer} is connected" if volume.pair and not view.link.is_up else ""
+        yield Fix(f"If it cannot finish, to abort it{connected}, at {site}", f"{command} --abort --force")
 
 
 def _is_known_bad(view: VolumeView) -> bool:
@@ -109,9 +116,16 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     argument = view.local.argument if site == view.site else view.link.peer_argument
     command = f"pairctl volume replace {view.volume.name} --site {argument}"
     volume = view.volume if site == view.site else view.remote
+    condition = f"If the disk at {site} is lost"
     if volume is not None and volume.has_snapshots:
-        return (Fix(f"If the disk at {site} is lost, and with it the snapshots there", f"{command} --force"),)
-    return (Fix(f"If the disk at {site} is lost", command),)
+        condition, command = f"{condition}, and with it the snapshots there", f"{command} --force"
+    return (Fix(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", command),)
+
+
+def list_stalled_sites(view: VolumeView) -> list[str]:
+    """Return the sites at which the volume's disk hangs."""
+    volumes = (view.site, view.volume), (view.peer, view.remote)
+    return [site for site, volume in volumes if volume is not None and volume.disk is DiskState.STALLED]
 
 
 def check_disks(view: VolumeView) -> Iterator[Finding]:
@@ -124,7 +138,8 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
         if volume.disk is DiskState.SLOW:
             yield view.report(Kind.DISK_SLOW, f"the disk at {site} is slow", site=site, since=since)
         elif volume.disk is DiskState.STALLED:
-            yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", site=site, since=since)
+            fixes = suggest_replacement(view, site) if is_paired and list_stalled_sites(view) == [site] else ()
+            yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
         elif volume.disk is DiskState.FAILED and not is_paired:
             detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
             yield view.report(Kind.DISK_FAILED, f"disk failed: {site} has lost writes", detail, site=site, since=since)

@@ -349,6 +349,7 @@ class HealthMonitor:
         pair = control.replica.identity.name if control else stored.pair_name if stored else ""
         mismatch = "" if control is None else control.pair.handshake.difference
         advertised = control and control.pair.handshake.peer_pair
+        restore = self._volumes.snapshots.find_unfinished_restore(name) if unit.is_restoring else None
         return VolumeFacts(
             name,
             config.lun,
@@ -368,14 +369,9 @@ class HealthMonitor:
             unfinished_command="" if config.pending is None else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
-            restore_command=self._find_restore_command(name) if unit.is_restoring else "",
+            restore_command="" if restore is None else f"pairctl snapshot restore {restore.scope} {restore.name}",
+            can_continue_restore=restore is None or not restore.is_restore_failed,
         )
-
-    def _find_restore_command(self, volume: str) -> str:
-        record = self._volumes.snapshots.find_unfinished_restore(volume)
-        if record is None or record.is_restore_failed:
-            return ""
-        return f"pairctl snapshot restore {record.scope} {record.name}"
 
     def _add_peer_facts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:
         """Return ``facts`` with the hosts of the volume and the effect of a restore at the peer, if it is stretched."""

@@ -18,7 +18,7 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Buffer, NotReady
 from target.array.served_volume import make_identity
 from target.array.storage import Storage
-from target.array.store_identity import ForeignStore
+from target.array.store_identity import ForeignFileOfOtherSize, ForeignStore
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
@@ -29,6 +29,7 @@ from target.volumes.volume_identity import generate_volume_id
 
 DOUBTS: dict[type[Exception], CauseKind] = {
     ForeignStore: CauseKind.FOREIGN_STORE,
+    ForeignFileOfOtherSize: CauseKind.OTHER,
     SnapshotsUnavailable: CauseKind.SIDE_FILES,
 }
 """The errors that an operator can overrule with ``pairctl volume accept``, for which the array must be running."""

@@ -34,6 +34,10 @@ class ForeignStore(UserError):
         self.recorded_id = recorded_id
 
 
+class ForeignFileOfOtherSize(ForeignStore):
+    """A foreign file that cannot be accepted until its size is that of the volume."""
+
+
 @dataclass(frozen=True, slots=True)
 class StoreIdentity:
     """The checks of the store of ``volume`` against the metadata. ``stored`` has the created pairs, by name."""
@@ -83,7 +87,7 @@ class StoreIdentity:
         else:
             is_harmless = self.volume.write_protected or self.storage.closed_volumes.get_name(found) == self.volume.name
         if not is_harmless:
-            raise self._describe(str(path), found, recorded[0])
+            raise self._describe(str(path), found, recorded[0], None if is_device else status.st_size)
         return found
 
     async def examine_remote_store(self, backend: Backend) -> None:
@@ -105,14 +109,15 @@ class StoreIdentity:
             await metadata.save_wwid(volume_id, generate_volume_id())
             log.info("volume %s: its file may be a copy of another volume, so it gets a new WWID", self.volume.name)
 
-    def _describe(self, location: str, found: str, recorded: str) -> ForeignStore:
-        name, site = self.volume.name, self.array.site or self.array.serial
+    def _describe(self, location: str, found: str, recorded: str, file_bytes: int | None = None) -> ForeignStore:
+        name, size_bytes = self.volume.name, self.volume.size_bytes
         owner = f"holds this site's replica of pair {self.pair}" if self.pair else f"volume {name} had"
         problem = f"{location} is not the disk that {owner}: it has {'another' if found else 'no'} volume ID"
         fix = "correct the path, or put the original back"
+        if file_bytes and size_bytes not in (None, file_bytes):
+            problem += f", and {file_bytes} bytes instead of {size_bytes}"
+            return ForeignFileOfOtherSize(problem, found, recorded, fix=fix)
         if not found:
             fix += f". If it is an exact copy, run at {self.array.site_name}: pairctl volume accept {name} --same-data"
             fix += " --force" if self.pair else ""
-        if self.pair:
-            fix += f". If the disk is lost: pairctl volume replace {name} --site {site}"
         return ForeignStore(problem, found, recorded, fix=fix)

@@ -310,7 +310,8 @@ def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause
     start(a)
     assert pause.reached.wait(30)
     findings = a.thread.call(a.array.health).findings
-    assert [fix.command for each in findings for fix in each.fixes] == ["pairctl snapshot restore data one"]
+    command = "pairctl snapshot restore data one"
+    assert [fix.command for each in findings for fix in each.fixes] == [command, f"{command} --abort --force"]
 
 
 def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: ArrayPair) -> None:

@@ -225,6 +225,8 @@ async def test_same_data_is_refused_for_a_file_of_another_volume_or_size(tmp_pat
     write_volume_id(state / "v.img", other_id)
     os.truncate(state / "w.img", 4096)
     async with running_array(tmp_path, *arguments):
+        health = (await local_pairctl(state, "health")).output
+        assert "volume accept v" in health and "volume accept w" not in health
         for name, message in (("v", "has the ID of another volume"), ("w", "it has 4096 bytes")):
             with pytest.raises(UserError, match=message):
                 await manage(state, "volume accept", name=name, same_data=True, force=True)

@@ -166,6 +166,26 @@ def test_offline_replica_is_no_service_at_its_site_and_a_risk_at_the_other() -> 
     assert there.findings[0].describe() == "offline at berlin; db.vol is missing"
 
 
+def test_new_disk_is_suggested_only_for_the_time_when_the_peer_is_connected() -> None:
+    lines = format_health(evaluate(with_volume(CUT_OFF, replace(DB, service=Service.OFFLINE)), None, SUSPENDED))
+    assert "  If the disk at paris is lost, once berlin is connected: pairctl volume replace db --site paris" in lines
+
+
+def test_stalled_replica_gets_a_new_disk_instead_of_a_resync() -> None:
+    status = replace(SUSPENDED, flags=MIRRORED.flags | StatusFlag.PEER_STALE)
+    health = evaluate(peer=with_volume(BERLIN, replace(DB, disk=DiskState.STALLED)), status=status)
+    assert commands(health) == ["pairctl volume replace db --site berlin"]
+
+
+def test_restore_of_an_invalid_snapshot_can_only_be_aborted() -> None:
+    command = "pairctl snapshot restore db one"
+    volume = replace(
+        DB, service=Service.REFUSED, cause_kind=CauseKind.RESTORE, restore_command=command, can_continue_restore=False
+    )
+    status = replace(SUSPENDED, flags=MIRRORED.flags)
+    assert commands(evaluate(with_volume(PARIS, volume), status=status)) == [f"{command} --abort --force"]
+
+
 def test_no_new_disk_is_suggested_for_a_volume_that_is_offline_because_of_its_group() -> None:
     offline = replace(DB, service=Service.OFFLINE, cause="shop needs logs", cause_kind=CauseKind.GROUP)
     assert commands(evaluate(with_volume(PARIS, offline), BERLIN, SUSPENDED)) == ["pairctl reload"]
