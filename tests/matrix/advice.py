@@ -28,6 +28,8 @@ def has_option(line: str, *option: str) -> bool:
 
 
 def is_success(line: str, done: Completed) -> bool:
+    if line.startswith("volume accept"):  # 1 means that the store is accepted, but its replica needs a resync
+        return done.status in (0, 1)
     return done.status in (TAKEOVER_SUCCESSES if line.startswith("takeover") else (0,))
 
 
