@@ -208,6 +208,8 @@ class CatalogProblem(Message, frozen=True):
 
     subject: str
     text: str
+    peer_command: str = ""
+    """The command line that resolves the problem at the other site, if retries cannot."""
 
 
 class SiteFacts(Message, frozen=True):

@@ -43,6 +43,11 @@ class VolumeSettings(Stored, frozen=True):
     group: str = ""
     fence: str = "never"
 
+    def format_set_command(self, name: str) -> str:
+        """Return the command line that replicates the local volume ``name`` with these settings."""
+        fence = f" --fence {self.fence}" if self.mode is Mode.REPLICATED else ""
+        return f"pairctl volume set {name} --{self.mode} --group {self.group}{fence}"
+
 
 class Creation(Stored, frozen=True):
     """The order to create a volume's pair, with the data of the site ``source``."""

@@ -17,7 +17,7 @@ SAMPLE = (
     "witness-set/peer-restored/stretched/berlin",
     "volume-add/peer-stopped-2/stretched/berlin",
     "volume-erase/host-dead/stretched/berlin",
-    "volume-regroup/with-snapshots/stretched/berlin",
+    "volume-regroup/peer-restored/stretched/berlin",
     "volume-replace/store-missing/stretched/paris",
     "snapshot-delete-oldest/store-hung/stretched/berlin",
     "snapshot-delete-oldest/store-full/encrypted/berlin",

@@ -64,6 +64,7 @@ class Reconciler:
         self._array = array
         self._reloader = reloader
         self._catalog = catalog
+        self._peer_commands: dict[str, str] = {}  # for the problems of this pass that retries cannot resolve
 
     async def run(self) -> None:
         """Run passes, and watch the witness for revocations, until cancelled."""
@@ -83,7 +84,7 @@ class Reconciler:
     async def _run_pass(self) -> bool:
         """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
         catalog, waiting, problems = self._catalog, [], dict[str, Failure]()
-        version = catalog.version
+        version, self._peer_commands = catalog.version, {}
         # The accounts come first, so that neither a slow peer nor a slow disk delays a revocation.
         await self._attempt(ADMIN, partial(apply_admin, self._array, self._reloader, version.catalog), problems)
         await self._attempt(HOSTS, partial(apply_hosts, self._array, self._reloader, version.catalog), problems)
@@ -115,7 +116,10 @@ class Reconciler:
             await self._catalog.exchange()
 
     def _publish(self, problems: dict[str, Failure]) -> None:
-        found = tuple(CatalogProblem(subject, str(each.to_error())) for subject, each in problems.items())
+        found = tuple(
+            CatalogProblem(subject, str(each.to_error()), self._peer_commands.get(subject, ""))
+            for subject, each in problems.items()
+        )
         for each in found:
             if each not in self._array.remote.catalog_problems:
                 log.warning("%s: a change is not in effect here: %s; retrying", each.subject, each.text)
@@ -245,11 +249,9 @@ class Reconciler:
         successor = catalog.volumes.get(volume.name)
         if successor is not None and successor.removal is None:  # deleting the pair here could delete the successor's
             await volume.set_pending(Pending.REMOVE)
-            peer = self._array.sites.peer
-            raise UserError(
-                "its pair was replaced after this site's backup was taken",
-                fix=f"at {peer}, run pairctl volume set {volume.name} --local, and then set its mode again",
-            )
+            commands = f"pairctl volume set {volume.name} --local", successor.settings.format_set_command(volume.name)
+            self._peer_commands[name_volume(volume.name)] = " --force && ".join(commands)
+            raise UserError("its pair was replaced after this site's backup was taken, so it needs a new replica")
         kept_at = catalog.kept.get(volume.name, ())
         return await self._remove(volume, Removal(kept_at, dead_hosts=tuple(volume.list_reserving_hosts())))
 

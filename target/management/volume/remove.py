@@ -271,8 +271,7 @@ async def _replicate_again(
     try:
         await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial))
     except Unfinished as error:
-        fence = f" --fence {settings.fence}" if settings.mode is Mode.REPLICATED else ""
-        command = f"pairctl volume set {name} --{settings.mode} --group {settings.group}{fence}"
+        command = settings.format_set_command(name)
         raise UserError(error.problem, fix=f"volume {name} is not replicated until you run {command}") from None
     addition = await add.plan_addition(change, await inspect_sites(change.sites, name), name, settings)
     assert addition is not None, "the pair has just been deleted"
