@@ -35,9 +35,9 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
     for problem in site.catalog_problems:
         peer = site.link and (site.link.peer_site or site.link.peer_serial)
-        fixes = (Fix(f"To resolve that, run at {peer}", problem.peer_command),) if problem.peer_command else ()
+        repairs = (Fix(f"To resolve that, run at {peer}", problem.peer_command),) if problem.peer_command else ()
         text = f"a change is pending at {name}"
-        yield Finding(Kind.NOT_APPLIED, problem.subject, text, problem.text, site=name, fixes=fixes)
+        yield Finding(Kind.NOT_APPLIED, problem.subject, text, problem.text, site=name, fixes=repairs)
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
     for each in site.file_systems:

@@ -193,6 +193,12 @@ class Peer:
         """The names of the local pairs that the connected peer does not have."""
         return () if self._peer_pairs is None else tuple(sorted(self.controls.keys() - self._peer_pairs.keys()))
 
+    def lacks_counterpart(self, name: str) -> bool:
+        """Return True if the connected peer does not have the local pair ``name``, or has it in another group."""
+        if self._peer_pairs is None:
+            return False
+        return name not in self._peer_pairs or self._peer_pairs[name].group != self.controls[name].group.name
+
     @property
     def pairs_only_at_peer(self) -> tuple[str, ...]:
         """The names of the connected peer's pairs that this array does not have."""

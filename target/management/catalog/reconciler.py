@@ -237,7 +237,7 @@ class Reconciler:
         """Delete the pair as its leader once the peer is ready, or alone if the peer has no part in it."""
         replica, peer = control.replica, self._array.peer
         assert peer is not None
-        is_abandoned = volume.name in peer.missing_pairs or bool(control.pair.handshake.reject_reason)
+        is_abandoned = peer.lacks_counterpart(volume.name) or bool(control.pair.handshake.reject_reason)
         is_alone = removal.alone_at == control.serial or (is_abandoned and self._is_peer_ready(volume))
         if is_alone or (replica.is_leader and replica.is_connected and self._is_peer_ready(volume)):
             force = is_alone or bool(removal.dead_hosts or removal.alone_at)
