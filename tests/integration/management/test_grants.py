@@ -56,7 +56,7 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
         await berlin.manage("volume add", name="db", size="1MiB", mode="stretched")
         await berlin.manage("host add", name=HOST, volumes=["db"])
         await paris.pairctl("snapshot", "create", "db", "night")
-        await paris.pairctl("snapshot", "export", "db", "night", "--host", HOST)
+        await paris.manage("snapshot export", name="db", snapshot="night", host=HOST, force=True)
         listed = (await berlin.manage("grant list"))["grants"]
         both = ["berlin", "paris"]
         kinds = [
