@@ -57,11 +57,11 @@ class RestoredPairs:
         for each in self.controls:
             _check_usable(each.replica, can_swap=self._is_whole_group)
 
-    async def suspend(self, sleep: Callable[[float], Awaitable[None]]) -> None:
+    async def suspend(self, sleep: Callable[[float], Awaitable[None]], clock: Callable[[], float]) -> None:
         """Move the P-VOLs to this array, and split the pairs that are mirroring. Raises UserError."""
         self.check_usable()
         self.to_resync = [each for each in self.controls if each.replica.state is not PairState.PSUS]
-        waited_seconds = 0.0
+        deadline = clock() + SETTLE_SECONDS
         while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
             replica, problem = control.replica, ""
             if all(each.replica.state is not PairState.COPY for each in self.controls):
@@ -76,7 +76,7 @@ class RestoredPairs:
                     problem = f"pair {replica.identity.name} cannot be suspended for the restore: {reason}"
                     if refused.refusal not in _TRANSIENT_REFUSALS:
                         raise UserError(problem, fix="see pairctl health") from None
-            if (waited_seconds := waited_seconds + POLL_SECONDS) > SETTLE_SECONDS:
+            if clock() > deadline:
                 problem = problem or f"pair {replica.identity.name} is resyncing"
                 raise UserError(problem, fix="repeat the command when it is in PAIR (see pairctl watch)")
             await sleep(POLL_SECONDS)

@@ -291,7 +291,7 @@ class Restores:
             await pairs.mark_changes(lambda name: snapshots.get_snapshots(name).list_changes(number))
 
         snapshots, number = self._snapshots, restore.records[0].number
-        await pairs.suspend(asyncio.sleep)
+        await pairs.suspend(asyncio.sleep, asyncio.get_running_loop().time)
         async with pairs.locked():
             volumes = [self._volumes.require(name) for name in restore.volumes]
             for volume in volumes:

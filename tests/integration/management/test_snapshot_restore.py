@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -319,7 +320,7 @@ def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: Ar
     pairs = RestoredPairs(a.pairs, [])
     pairs._is_whole_group = False  # these two pairs are in no group
     assert [a.status(lun).state for lun in (0, 1)] == [PairState.PSUS, PairState.PAIR]
-    a.thread.run(pairs.suspend(asyncio.sleep))
+    a.thread.run(pairs.suspend(asyncio.sleep, time.monotonic))
     a.thread.run(pairs.resync(pairs.to_resync, asyncio.sleep))
     array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
     assert a.status(0).state is PairState.PSUS
