@@ -49,7 +49,9 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
                 fix="edit [witness] at both sites and run pairctl reload, or set up TLS for the link first",
             )
         urls = parse_witness(WITNESS_SET.name, {"endpoints": list(request.endpoints)}).urls
-        await context.present(Plan((f"test {', '.join(urls)} from both sites, and make it their witness",)))
+        action = f"test {', '.join(urls)} from both sites, and make it their witness"
+        pause = "suspend automatic failover until both sites use it"
+        await context.present(Plan((action, pause) if context.array.config.witness else (action,)))
         nonce = secrets.token_hex(16)
         try:
             failed = await context.run(test, _TestRequest(request, nonce))
