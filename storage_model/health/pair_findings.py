@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from storage_model.health.facts import CauseKind, Service
+from storage_model.health.facts import CauseKind, DiskState, Service
 from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import list_stalled_sites, suggest_replacement
 from storage_model.health.snapshot_findings import check_resync_image
@@ -65,8 +65,12 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
 
 def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
     if verb := view.volume.unfinished_command or (view.remote and view.remote.unfinished_command):
-        fix = Fix("If that lasts, repeat it, or run", f"pairctl volume remove {view.volume.name}")
-        yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairctl volume {verb} has not finished", "", fix)
+        name = view.volume.name
+        fixes = [Fix("If that lasts, repeat it, or run", f"pairctl volume remove {name}")]
+        if verb == "set":  # the volume is in use, and has lost its mode and its group with its pair
+            modes = ("active/active", "stretched"), ("active/passive", "replicated")
+            fixes = [Fix(f"To make it {text}", f"pairctl volume set {name} --{mode}") for text, mode in modes]
+        yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairctl volume {verb} has not finished", "", *fixes)
 
 
 def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
@@ -80,6 +84,10 @@ def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     text = "not replicated: the pair has not been created"
     if view.has(StatusFlag.LINK_UP) and not view.volume.mismatch:
         fix = Fix("At the site that has the data", f"pairctl create {status.selector}")
+        disks = {view.peer: view.volume.disk, view.site: view.remote and view.remote.disk}
+        if len(sources := [site for site, other in disks.items() if other is DiskState.FAILED]) == 1:
+            condition = f"To keep the data of {sources[0]}, whose disk has not failed, run at {sources[0]}"
+            fix = Fix(condition, f"pairctl create {status.selector} --overwrite")
         yield view.report(Kind.NOT_CREATED, text, "if pairctl volume add was interrupted, repeat it", fix)
     else:
         yield view.report(Kind.NOT_CREATED, text)

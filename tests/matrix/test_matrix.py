@@ -18,11 +18,14 @@ SAMPLE = (
     "volume-add/peer-stopped-2/stretched/berlin",
     "volume-erase/host-dead/stretched/berlin",
     "volume-regroup/peer-restored/stretched/berlin",
+    "volume-regroup/peer-stopped-1/stretched/berlin",
     "volume-replace/store-missing/stretched/paris",
     "snapshot-delete-oldest/store-hung/stretched/berlin",
     "snapshot-delete-oldest/store-full/encrypted/berlin",
     "snapshot-restore-oldest/store-nearly-full/stretched/berlin",
+    "snapshot-restore-newest/store-hung/replicated/paris",
     "snapshot-restore-newest/with-export/quorum/berlin",
+    "delete/store-failing/replicated/berlin",
     "takeover/peer-cut-off/replicated/paris",
 )
 """The cells of the mutants, and some for each part that can be in an adverse state."""

@@ -306,8 +306,10 @@ def _plan_inherited_hosts(
 def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> InspectedSite | None:
     """Return the site of a former S-VOL that may be overwritten, because the other site still has the former P-VOL."""
     marked = [site for site, volume in replicas if volume.pending is Pending.REPLACE]
-    epochs = {site.facts.epoch for site, _ in replicas}  # a site that was replaced or restored since has another one
-    return marked[0] if len(marked) == len(epochs) == 1 < len(replicas) else None
+    if len(marked) != 1 or len(replicas) < 2:
+        return None
+    # A source that was replaced or restored since has an earlier epoch.
+    return marked[0] if all(site.facts.epoch >= marked[0].facts.epoch for site, _ in replicas) else None
 
 
 def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings: VolumeSettings) -> Plan:
