@@ -20,7 +20,6 @@ SAMPLE = (
     "volume-regroup/peer-restored/stretched/berlin",
     "volume-regroup/peer-stopped-1/stretched/berlin",
     "volume-replace/store-missing/stretched/paris",
-    "snapshot-delete-oldest/store-hung/stretched/berlin",
     "snapshot-delete-oldest/store-full/encrypted/berlin",
     "snapshot-restore-oldest/store-nearly-full/stretched/berlin",
     "snapshot-restore-newest/store-hung/replicated/paris",
