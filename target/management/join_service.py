@@ -255,8 +255,10 @@ class JoinService:
         async with self._listening:
             if config.remote_copy is None:  # the new link may need the address
                 await self._server.listen_on(None)
-            await context.apply({"link": {"remote_copy": link | {"peer": request.listen}}})
-            await self._follow_link()
+            try:
+                await context.apply({"link": {"remote_copy": link | {"peer": request.listen}}})
+            finally:
+                await self._follow_link()
         if not is_trusted:
             event = "joined" if config.remote_copy is None else "replaced by a new machine"
             log.info("site %s: %s; its link is at %s", request.site, event, request.listen)
