@@ -79,7 +79,7 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
     assert "tiebreak started" not in a.log + b.log and "PSUE" not in a.log + b.log
 
     await b.kill()
-    with pytest.raises(UserError, match=r"is not connected, so nothing was changed; .* volume set db --local"):
+    with pytest.raises(UserError, match=r"is not connected, so nothing was changed; .* replace it if it is lost"):
         await grow(a, "db", "32M")
     await manage(a.state, "volume add", name="local", size="1M")
     assert (await grow(a, "local", "2M"))["size_bytes"] == 2 * MIB and len(a.file("db")) == 16 * MIB
