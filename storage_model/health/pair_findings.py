@@ -84,9 +84,10 @@ def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     text = "not replicated: the pair has not been created"
     if view.has(StatusFlag.LINK_UP) and not view.volume.mismatch:
         fix = Fix("At the site that has the data", f"pairctl create {status.selector}")
-        disks = {view.peer: view.volume.disk, view.site: view.remote and view.remote.disk}
-        if len(sources := [site for site, other in disks.items() if other is DiskState.FAILED]) == 1:
-            condition = f"To keep the data of {sources[0]}, whose disk has not failed, run at {sources[0]}"
+        has_failed_here = view.volume.disk is DiskState.FAILED
+        if view.remote is not None and has_failed_here != (view.remote.disk is DiskState.FAILED):
+            failed, source = (view.site, view.peer) if has_failed_here else (view.peer, view.site)
+            condition = f"To keep the data of {source}, and lose all writes that only {failed} has, run at {source}"
             fix = Fix(condition, f"pairctl create {status.selector} --overwrite")
         yield view.report(Kind.NOT_CREATED, text, "if pairctl volume add was interrupted, repeat it", fix)
     else:
