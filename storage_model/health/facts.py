@@ -203,8 +203,13 @@ class SnapshotFacts(Message, frozen=True):
     volumes: tuple[str, ...] = ()
 
 
+def name_volume(name: str) -> str:
+    """Return the subject under which the reconciler reports the volume ``name``."""
+    return f"volume {name}"
+
+
 class CatalogProblem(Message, frozen=True):
-    """A change of the catalog that an array has failed to apply. ``subject`` is "hosts" or "volume NAME"."""
+    """A change of the catalog that an array has failed to apply. ``subject`` is, for example, "hosts"."""
 
     subject: str
     text: str

@@ -32,6 +32,7 @@ from storage_model.health.facts import (
     SnapshotFacts,
     VolumeFacts,
     WitnessFacts,
+    name_volume,
 )
 from storage_model.health.report import Health, Kind
 from storage_model.nexus import normalise_name
@@ -350,7 +351,7 @@ class HealthMonitor:
         mismatch = "" if control is None else control.pair.handshake.difference
         advertised = control and control.pair.handshake.peer_pair
         restore = self._volumes.snapshots.find_unfinished_restore(name) if unit.is_restoring else None
-        is_blocked = any(each.subject == f"volume {name}" for each in self._remote.catalog_problems)  # has the cause
+        has_catalog_problem = any(each.subject == name_volume(name) for each in self._remote.catalog_problems)
         return VolumeFacts(
             name,
             config.lun,
@@ -367,7 +368,7 @@ class HealthMonitor:
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_lun_sessions=_count_stale_hosts(unit),
-            unfinished_command="" if config.pending is None or is_blocked else config.pending.command,
+            unfinished_command="" if config.pending is None or has_catalog_problem else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
             restore_command="" if restore is None else f"pairctl snapshot restore {restore.scope} {restore.name}",

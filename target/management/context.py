@@ -25,6 +25,7 @@ from target.state.drop_in_store import DropInChanges
 QUERY_TIMEOUT_SECONDS = 3.0
 STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks
 FIRST_CONNECTION_SECONDS = 5.0
+PROGRESS_SECONDS = 2.0  # the interval between the progress lines of a long command
 PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
 LOCK, UNLOCK, STEP = "lock", "unlock", "step"
 """The RPC methods of the management service."""

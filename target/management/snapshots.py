@@ -32,9 +32,8 @@ from target.array.snapshots.operations import (
 )
 from target.array.snapshots.pairs import is_left_behind
 from target.configuration.volumes import check_name
-from target.management.context import Context, PeerUnavailable, Site, Step, handles, step
+from target.management.context import PROGRESS_SECONDS, Context, PeerUnavailable, Site, Step, handles, step
 
-PROGRESS_SECONDS = 2.0
 MAX_LISTED_SNAPSHOTS = 4096
 """The limit for one site's list, so that both fit into a reply. All snapshots of a volume always fit."""
 _STATE_PRECEDENCE = (SnapshotState.INVALID, SnapshotState.RESTORING, SnapshotState.CREATING, SnapshotState.VALID)

@@ -6,17 +6,17 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from storage_model.errors import UserError
+from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Catalog, Host, VolumeEntry
 from target.management.catalog.host_drop_in import HOSTS_DROP_IN
 from target.management.catalog.revocations import publish_outline
-from target.management.catalog.shared import CATALOG_FILE, HOSTS, Progress, name_volume
-from target.management.context import Context, PeerSession, PeerUnavailable, Site
+from target.management.catalog.shared import CATALOG_FILE, HOSTS, Progress
+from target.management.context import PROGRESS_SECONDS, Context, PeerSession, PeerUnavailable, Site
 from target.replication.link.interface import LinkDown
 from target.replication.witness.registers import StoreUnreachable
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
 POLL_SECONDS = 0.01
-PROGRESS_SECONDS = 2.0
 APPLY_SECONDS = 60.0
 """The time for which a command waits for the reconcilers, and holds its locks meanwhile."""
 

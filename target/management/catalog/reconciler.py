@@ -22,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import PairvolError, UserError
-from storage_model.health.facts import CatalogProblem
+from storage_model.health.facts import CatalogProblem, name_volume
 from storage_model.management.catalog import Catalog, Creation, Removal, VolumeEntry
 from storage_model.management.catalog_version import CatalogVersion, Change
 from storage_model.nexus import ITNexus
@@ -39,7 +39,7 @@ from target.configuration.volumes import Pending
 from target.management.catalog.admin_account import ADMIN, apply_admin
 from target.management.catalog.host_drop_in import apply_hosts
 from target.management.catalog.revocations import watch_witness
-from target.management.catalog.shared import HOSTS, Progress, SharedCatalog, name_volume
+from target.management.catalog.shared import HOSTS, Progress, SharedCatalog
 from target.management.catalog.volume_drop_in import PREFIX, VolumeDropIn, read_origin
 from target.management.catalog.witness_drop_in import WITNESS, apply_witness
 from target.replication.control.control import PairControl

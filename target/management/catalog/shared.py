@@ -33,11 +33,7 @@ CATALOG_FILE = "catalog.json"
 """The stored version. It is in the directory of secrets, because it has the hosts' CHAP secrets."""
 EXCHANGE_SECONDS = 10.0
 HOSTS = "hosts"
-"""The subject of a ``Progress`` for all hosts together. :func:`name_volume` returns the other subjects."""
-
-
-def name_volume(name: str) -> str:
-    return f"volume {name}"
+"""The subject of a ``Progress`` for all hosts together. ``name_volume`` returns the other subjects."""
 
 
 class Progress(Message, frozen=True):

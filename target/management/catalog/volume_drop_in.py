@@ -70,7 +70,7 @@ class VolumeDropIn:
     def path(self) -> Path | None:
         """The absolute path of the volume's file or device, if it has one."""
         file = None if (volume := self.config) is None else volume.file
-        return None if file is None else Path(os.path.abspath(base_directory(self._array.config) / file))
+        return None if file is None else Path(os.path.abspath(self._base / file))
 
     @property
     def origin(self) -> Change | None:

@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
+from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
@@ -23,9 +24,9 @@ from storage_model.pair.tiebreak import Protection
 from target.configuration.lun_history import first_free
 from target.configuration.volumes import MAX_LUN, Pending, check_name
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
-from target.management.catalog.shared import HOSTS, name_volume
+from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import probe_file_data
-from target.management.context import Context, handles, require_trusted_link, step
+from target.management.context import PROGRESS_SECONDS, Context, handles, require_trusted_link, step
 from target.management.volume.facts import (
     InspectedSite,
     VolumeFacts,
@@ -41,7 +42,6 @@ from target.replication.replica.replica import Replica
 from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
 
 POLL_SECONDS = 0.02
-PROGRESS_SECONDS = 2.0
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
 _LINUX_WWID = re.compile(r"3(6[0-9a-f]{31}|[235][0-9a-f]{15})")  # "3", then an NAA designator (SPC-4 7.8.6.6)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
+from storage_model.health.facts import name_volume
 from storage_model.management.command import Request
 from storage_model.management.plan import Plan, SpaceNeed
 from storage_model.management.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
@@ -17,16 +18,14 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import StatusFlag
 from target.configuration.pair_parameters import check_sizes
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
-from target.management.catalog.shared import name_volume
 from target.management.catalog.volume_drop_in import VolumeDropIn
-from target.management.context import Context, Site, handles, step
+from target.management.context import PROGRESS_SECONDS, Context, Site, handles, step
 from target.management.volume.facts import open_volume
 from target.replication.control.control import PairControl
 from target.replication.control.growth import RETRY_SECONDS
 from target.replication.data_path.status_report import build_pair_status
 
 POLL_SECONDS = 0.05
-PROGRESS_SECONDS = 2.0
 SUSPENDED_TIMEOUT_SECONDS = 30.0
 """How long the command waits for the automatic resync of a suspended pair."""
 _NEEDS_OPERATOR = StatusFlag.SPLIT_BRAIN | StatusFlag.ROLLED_BACK | StatusFlag.DISK_FAILED

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.errors import UserError, did_you_mean
+from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
@@ -23,7 +24,7 @@ from storage_model.management.volumes import (
 from storage_model.pair.states import PairRole
 from target.configuration.volumes import Pending, check_name
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
-from target.management.catalog.shared import HOSTS, name_volume
+from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, handles, step
 from target.management.volume import add

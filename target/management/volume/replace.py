@@ -30,7 +30,7 @@ from target.configuration.schema import Document
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.catalog.volume_drop_in import probe_file_data
-from target.management.context import Context, Site, handles, require_trusted_link, step
+from target.management.context import PROGRESS_SECONDS, Context, Site, handles, require_trusted_link, step
 from target.management.snapshots import list_abort_losses
 from target.management.volume.accept import (
     adopt_store,
@@ -62,7 +62,6 @@ MAX_GENERATED_NAMES = 1000
 log = logging.getLogger("pairvol.management")
 
 POLL_SECONDS = 0.1
-PROGRESS_SECONDS = 2.0
 CATCH_UP_SECONDS = 5.0
 SETTLE_SECONDS = 10.0
 """The time to wait for the start of the copy to show at this site, and for the arbiter after the copy."""
