@@ -12,6 +12,7 @@ from asyncio import Task, create_task, gather, shield
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.agreement import EpochsByPair, in_doubt_proposals
@@ -257,8 +258,7 @@ class Requests:
             self._replicas.wake_waiters()
             async with self._replicas.lock_and_quiesce(change.names):
                 return await self._commit_forced(change)
-        wanted = {*change.names, *(name for name, each in change.scope.items() if each.is_joining)}
-        led = [name for name, each in change.scope.items() if name in wanted and each.is_leader]
+        led = [name for name in change.names if change.scope[name].is_leader]
         # In-doubt proposals are resolved first, which needs the locks of all their pairs.
         led += [name for proposal in self._in_doubt_proposals(led) for name in proposal if name not in led]
         locked = {name: self._replicas.get(name) for name in led}
@@ -282,7 +282,7 @@ class Requests:
         alone. Otherwise a disconnected array accepts only a repeated claim by the quorum volume's current owner.
         """
         await self._resolve_in_doubt(led)
-        epochs = self._next_epochs(change)
+        names, epochs = change.names, self._next_epochs(change)
         if not all(name in led and self._replicas[name].is_leader for name in epochs):
             self._find_leader(epochs)
             raise PairRefused(Refusal.BUSY)
@@ -297,7 +297,7 @@ class Requests:
                 await self._keep_ownership(change, epochs)
             return change.replica.record.committed.epoch
         await self._check_new_pairs(epochs, is_forced=change.request.force)
-        await self._votes.commit(epochs, lambda: self._check_before_vote(change, epochs))
+        await self._votes.commit(epochs, partial(self._check_before_vote, change, epochs, names))
         return epochs[change.pair_name].epoch
 
     def _next_epochs(self, change: _Change) -> dict[str, PairEpoch]:
@@ -396,11 +396,16 @@ class Requests:
 
     # Preconditions
 
-    def _check_before_vote(self, change: _Change, epochs: EpochsByPair) -> None:
+    def _check_before_vote(self, change: _Change, epochs: EpochsByPair, names: Collection[str]) -> None:
         """Check one last time, just before a pair change is prepared, that it is still wanted and possible.
 
-        Raises PairRefused otherwise. Once the change is prepared, it can no longer be withdrawn.
+        Raises PairRefused otherwise. Once the change is prepared, it can no longer be withdrawn. ``names`` are the
+        pairs that the change affected when it computed ``epochs``. The other pairs are not locked, so that a stalled
+        disk of a joining pair cannot block a failover. Such a pair may have become a member meanwhile.
         """
+        for name, other in change.scope.items():
+            if name not in names and (other.is_member or (other.is_joining and other.saving.pending_epoch)):
+                raise PairRefused(Refusal.BUSY, f"pair {name} is joining the group")
         _check_not_superseded(change.replica, change.request)
         if change.precondition is not None and not change.precondition():
             raise PairRefused(Refusal.BUSY, "the precondition of the request no longer holds")

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from scripts.harness.waiting import wait_until
-from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.tiebreak import Protection
 from tests.support.two_sites.array import Array, Site
 from tests.support.two_sites.hosts import read, write, write_with_retry
@@ -97,6 +97,34 @@ async def test_group_fails_over_during_the_copy_and_the_new_pair_follows(group: 
     await group.connect()
     await group.until_joined(group.b)
     assert await read(copy, 3) == "new" and await read(group.a.members["data"], 1) == "alone"
+
+
+async def test_group_is_handed_over_while_a_write_to_the_joining_pair_is_stalled(group: GrowingGroup) -> None:
+    new, _ = await group.configure_both()
+    assert await write(new, 3, "new")
+    new.replica.copy.set_throttle(new.replica.copy.throttle.with_rate(1))
+    await new.do(PairVerb.CREATE)
+    new.disk.volume.hold("write")
+    stalled = asyncio.create_task(write(new, 4, "stalled"))
+    await new.disk.volume.until_held("write")
+    assert await group.a.group.hand_over()
+    assert all(group.b.members[pair].replica.role is PairRole.P_VOL for pair in OLD)
+    new.disk.volume.release()
+    await stalled
+
+
+async def test_swap_of_the_group_is_refused_if_a_pair_joins_before_the_vote(group: GrowingGroup) -> None:
+    new, _ = await group.configure_both()
+    data = group.a.members["data"]
+    assert await write(data, 1, "unflushed")
+    data.disk.volume.hold("flush")
+    swap = asyncio.create_task(refusal(group.b.do(PairVerb.SWAP_RESYNC)))
+    await data.disk.volume.until_held("flush")
+    await new.do(PairVerb.CREATE, no_copy=True)
+    await wait_until(lambda: new.replica.is_member, what="the new pair to join")
+    data.disk.volume.release()
+    assert await swap is Refusal.BUSY
+    await group.until_joined(group.a)
 
 
 async def test_fault_of_a_joining_pair_suspends_only_that_pair(group: GrowingGroup) -> None:
