@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
@@ -150,7 +151,8 @@ class _Trial:
                     if is_done.is_set():
                         return
                     acknowledged_at = time.monotonic()
-            self._check(False, Property.ISOLATED, "no site accepts writes to the bystander")
+            is_announced = self._state.stops_peer and self._invocation.suspends_failover
+            self._check(is_announced, Property.ISOLATED, "no site accepts writes to the bystander")
 
         writer = asyncio.create_task(keep_writing())
         try:
@@ -163,7 +165,10 @@ class _Trial:
         installation, invocation = self._installation, self._invocation
         if has_option(line, "--dry-run"):
             before = await self._has_effect(installation.here)
-            await installation.pairctl(installation.here, f"{line} --dry-run")
+            plan = await installation.pairctl(installation.here, f"{line} --dry-run")
+            if invocation.suspends_failover and plan.status == 0:
+                is_announced = re.search("failover|fail over", plan.output) is not None
+                self._check(is_announced, Property.NO_LOSS, "the plan omits the loss of automatic failover")
             self._check(before or not await self._has_effect(installation.here), Property.NO_LOSS, "--dry-run acts")
             await self._place_host()
         disturbance = asyncio.create_task(self._state.disturb())

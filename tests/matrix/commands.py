@@ -55,6 +55,8 @@ class Invocation:
     """A command line that is run after the repair, because the installation is not healthy without it."""
     takes_disk: bool = False
     """True if the purpose of the command is to take ``db`` from its host."""
+    suspends_failover: bool = False
+    """True if the plan announces that automatic failover stops. If a site then fails, all hosts may have to wait."""
 
     @property
     def command(self) -> str:
@@ -297,8 +299,10 @@ INVOCATIONS = [
     Invocation("link-move", "link move {moved} 127.0.0.2", kinds=_ONE_KIND),
     Invocation("link-reconnect", "link reconnect", kinds=PAIRED),
     Invocation("portal-set", "portal set 127.0.0.1 127.0.0.2", kinds=_ONE_KIND),
-    Invocation("witness-set", "witness set {witness}", kinds=ACTIVE_ACTIVE),
-    Invocation("witness-remove", "witness remove", kinds=_ONE_KIND, follow_up="witness set {witness}"),
+    Invocation("witness-set", "witness set {witness}", kinds=ACTIVE_ACTIVE, suspends_failover=True),
+    Invocation(
+        "witness-remove", "witness remove", kinds=_ONE_KIND, follow_up="witness set {witness}", suspends_failover=True
+    ),
     Invocation("reload", "reload"),
     Invocation(
         "create",
