@@ -57,6 +57,8 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
     may_differ = command.good_side is not Side.NONE or (not is_swap and StatusFlag.S_VOL_WRITABLE in status.flags)
     if may_differ and target.usage.has_own_writes:
         plan += Plan(losses=(Loss(LossKind.DATA, f"the writes to {name} that only {target.site} has are discarded"),))
+    if command.good_side in p_vol.usage.new_wwid_sources:
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, f"{name} gets a new WWID, so hosts at both sites must rescan"),))
     return plan
 
 

@@ -132,6 +132,8 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
         )
         fixes += (Fix(condition, f"pairctl delete {name} --force && pairctl create {name} --overwrite"),)
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
+    if not view.has(StatusFlag.QUORUM):
+        detail += ", and a new WWID can make the hosts at both sites rescan"
     if status.is_stretched and view.has(StatusFlag.LINK_UP) and view.volume.service is Service.READ_WRITE:
         detail += (
             f". Hosts at both sites now use the data of {_site_of(view, 'p')}, so choosing {_site_of(view, 's')} also"

@@ -2,6 +2,7 @@
 
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
+from storage_model.pair.states import Side
 
 
 class UsageRequest(Request, frozen=True):
@@ -13,6 +14,8 @@ class ReplicaUsage(Message, frozen=True):
 
     hosts: tuple[str, ...] = ()
     has_own_writes: bool = False
+    new_wwid_sources: tuple[Side, ...] = ()
+    """The resync sources with which the pair would get a new WWID."""
 
 
 class PairUsage(Message, frozen=True):

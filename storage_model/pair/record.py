@@ -115,6 +115,8 @@ class PairEpoch(Stored, frozen=True):
 
     The superseded replica has newer data, even if none of its dirty bits is set.
     """
+    has_new_wwid: bool = False
+    """True from a takeover that has changed the WWID until the next resync."""
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -155,8 +157,7 @@ def derive_wwid(wwid: str, number: int) -> str:
 class PendingRestore(Stored, frozen=True):
     """The changes that an operator's restore of a suspended P-VOL makes to the following epochs.
 
-    The peer may be unreachable, so they apply to the P-VOL at once, and reach the S-VOL with the resync. A return to
-    the data of a stale S-VOL counts as a restore.
+    The peer may be unreachable, so they apply to the P-VOL at once, and reach the S-VOL with the resync.
     """
 
     wwid: str = ""
@@ -165,6 +166,8 @@ class PendingRestore(Stored, frozen=True):
     """True for a quorum volume that was armed before the restore."""
     was_peer_stale: bool = False
     """True if the S-VOL lacked data of the P-VOL even before the latest restore of a snapshot."""
+    is_aborted: bool = False
+    """True if the restore was given up, so that no host has seen its writes."""
 
 
 class PairRecord(Stored, frozen=True):
@@ -420,9 +423,11 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
     is_psue = value.state is PairState.PSUE
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS
-    ahead = (each for each in record.ahead if stays_suspended and value.superseded in ("", each))
+    keeps_p_vol = value.p_serial == record.committed.p_serial
+    writers = (value.superseded, value.p_serial if keeps_p_vol and not record.is_peer_ahead_assumed else "")
+    ahead = (each for each in record.ahead if stays_suspended and (not value.superseded or each in writers))
     has_lost_writes = record.needs_rewrite or bool(record.disk_failed)
-    pending = record.pending_restore if stays_suspended and value.p_serial == record.committed.p_serial else None
+    pending = record.pending_restore if stays_suspended and keeps_p_vol else None
     return PairRecord(
         value,
         value.state,

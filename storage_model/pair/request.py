@@ -13,7 +13,15 @@ from types import MappingProxyType
 from storage_model.formats import Stored, Uint32, required
 from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import MAX_GROUP_PAIRS, RecordsByPair, leader_serial, lock_order
-from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused, derive_wwid, next_unused_epoch
+from storage_model.pair.record import (
+    Owner,
+    PairEpoch,
+    PairRecord,
+    PairRefused,
+    derive_wwid,
+    next_unused_epoch,
+    with_rolled_back,
+)
 from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
 _RESYNC_VERBS = (PairVerb.RESYNC, PairVerb.SWAP_RESYNC, PairVerb.RECOVER, PairVerb.SWAP_RECOVER)
@@ -77,12 +85,14 @@ def next_epoch(
     p_vol_written: bool,
     volume_ids: Mapping[str, str] = MappingProxyType({}),
     joins_group: bool = False,
+    renews_wwid: bool = False,
 ) -> PairEpoch:
     """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
-    ``joins_group`` is True if a CREATE would add a stretched pair to a group that has other pairs. Raises PairRefused.
+    ``joins_group`` is True if a CREATE would add a stretched pair to a group that has other pairs. With
+    ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). Raises PairRefused.
     """
     committed = record.basis
     if request.expected_epoch and request.expected_epoch != committed.epoch:
@@ -135,7 +145,44 @@ def next_epoch(
         return _release_epoch(base, record, request)
     assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
     _check_owner(record, request, is_swap=new_role is not role)
-    return _resync_epoch(base, record, request, new_role, p_vol_written)
+    return _resync_epoch(_with_new_wwid(base) if renews_wwid else base, record, request, new_role, p_vol_written)
+
+
+def needs_new_wwid(record: PairRecord, source: Side, *, is_quorum: bool, is_split_brain: bool) -> bool:
+    """Return True if a resync from ``source`` is known to discard writes that a P-VOL has acknowledged.
+
+    The data then stops continuing its history, and only a new WWID stops the hosts that know it on all their paths.
+    As in a takeover, a source that only may be stale keeps the WWID. So does a quorum disk, which its cluster must not
+    lose, unless a replica was rolled back or replaced. ``is_split_brain`` is True if a superseded replica has writes.
+    """
+    committed, pending, is_p_vol = record.committed, record.pending_restore, source is Side.P_VOL
+
+    def names_source(serials: Iterable[str]) -> bool:
+        return any((each == committed.p_serial) is is_p_vol for each in serials)
+
+    if is_quorum and not record.rolled_back:
+        return False
+    is_complete = record.was_in_sync or committed.source is source
+    if not is_complete or names_source(record.rolled_back) or committed.is_survivor_stale:
+        return True
+    if is_p_vol and committed.superseded:
+        return is_split_brain and record.basis.wwid == committed.wwid and not committed.has_new_wwid
+    if is_p_vol:
+        return record.is_known_stale(committed.p_serial)
+    if pending is not None and pending.is_aborted and committed.p_serial in record.rolled_back:
+        return pending.was_peer_stale
+    return committed.p_serial in record.ahead or committed.has_new_wwid or names_source(record.disk_failed)
+
+
+def needs_new_wwid_without(record: PairRecord, serial: str) -> bool:
+    """Return :func:`needs_new_wwid` for the resync that follows if the local array ``serial`` gives up its replica."""
+    source = Side.S_VOL if record.committed.p_serial == serial else Side.P_VOL
+    is_split_brain = record.committed.superseded == serial and serial in record.ahead
+    return needs_new_wwid(with_rolled_back(record, serial), source, is_quorum=False, is_split_brain=is_split_brain)
+
+
+def _with_new_wwid(value: PairEpoch) -> PairEpoch:
+    return replace(value, wwid=value.wwid and derive_wwid(value.wwid, value.epoch))
 
 
 def _check_owner(record: PairRecord, request: PairRequest, *, is_swap: bool) -> None:
@@ -237,7 +284,7 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
-    base = replace(base, is_restored=False, is_survivor_stale=False)
+    base = replace(base, is_restored=False, has_new_wwid=False, is_survivor_stale=False)
     return replace(
         base, s_vol_writable=False, superseded="", is_repair=request.is_repair, empty_at="", should_rebuild=False
     )
@@ -297,6 +344,7 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
         should_rebuild=committed.should_rebuild,
         size_bytes=record.required_bytes,
         is_restored=restores or record.has_restored(request.serial),
+        has_new_wwid=not is_up_to_date or committed.has_new_wwid,
     )
 
 

@@ -76,7 +76,7 @@ def list_abort_losses(array: Array, records: Sequence[SnapshotRecord]) -> tuple[
 
 
 def describe_wwid_loss(pair: str) -> Loss:
-    """Return the loss for the hosts of a pair that returns to the older data of its S-VOL."""
+    """Return the loss for the hosts of a pair that returns to the older data of the peer."""
     return Loss(LossKind.HOST_DISK, f"the hosts of pair {pair} get older data, under a new WWID, and must rescan")
 
 

@@ -146,7 +146,8 @@ def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--good",
         choices=["p", "s"],
-        help="resync source, P-VOL or S-VOL; writes that only the other replica has are discarded (required in PSUE)",
+        help="resync source, P-VOL or S-VOL (required in PSUE); writes that only the other replica has are discarded,"
+        " which can change the WWID",
     )
     _add_wait(parser)
     parser.add_argument(

@@ -12,14 +12,13 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.pair.record import MIRRORED_STATES, PairRefused, PendingRestore
+from storage_model.pair.record import MIRRORED_STATES, PairRecord, PairRefused, PendingRestore
 from storage_model.pair.replica_state import DataState
-from storage_model.pair.request import PairRequest
+from storage_model.pair.request import PairRequest, needs_new_wwid_without
 from storage_model.pair.resync_image import was_suspended_with
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
-from target.replication.control.store_change import make_wwid_change, needs_new_wwid
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.replication.replica.replica import Replica
 from target.replication.resync.images import describe_inconsistency
@@ -115,8 +114,10 @@ class RestoredPairs:
                 if (replica := control.replica).role is not PairRole.SMPL:
                     ranges = await list_changes(replica.identity.volume_name)
                     pending = replica.record.pending_restore or PendingRestore(should_arm=control in self.armed)
-                    was_peer_stale = needs_new_wwid(replica.record, control.serial)
-                    await replica.save_pending_restore(replace(pending, was_peer_stale=was_peer_stale))
+                    was_peer_stale = control.serial in replica.record.ahead
+                    await replica.save_pending_restore(
+                        replace(pending, was_peer_stale=was_peer_stale, is_aborted=False)
+                    )
                     await control.pair.p_vol.admit_unmirrored_write()
                     await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
 
@@ -139,21 +140,15 @@ class RestoredPairs:
             await sleep(_RETRY_SECONDS)
 
     def list_reverted(self) -> list[PairControl]:
-        """Return the pairs that an abort takes back to data that is older than that from before the restore."""
-        return [
-            each
-            for each in self.paired
-            if (pending := each.replica.record.pending_restore) is not None
-            and pending.was_peer_stale
-            and needs_new_wwid(each.replica.record, each.serial)
-        ]
+        """Return the pairs that get a new WWID, because an abort takes them back further than the restore's start."""
+        return [each for each in self.paired if needs_new_wwid_without(_as_aborted(each.replica.record), each.serial)]
 
     async def mark_damaged(self) -> None:
         """Durably mark the replicas as rolled back, so that a half-restored one is neither served nor copied."""
         for control in self._restored:
             async with control.replica.change_lock:
-                if control in self.list_reverted():
-                    await control.replica.save_pending_restore(make_wwid_change(control.replica.record))
+                if (pending := _as_aborted(control.replica.record).pending_restore) is not None:
+                    await control.replica.save_pending_restore(pending)
                 await control.replica.save_rolled_back({control.serial})
 
     def check_peer_usable(self) -> None:
@@ -200,6 +195,11 @@ class RestoredPairs:
         """Send the state of the pairs to the peer."""
         if self.paired:
             self.paired[0].replica.send_status()
+
+
+def _as_aborted(record: PairRecord) -> PairRecord:
+    pending = record.pending_restore
+    return replace(record, pending_restore=pending and replace(pending, is_aborted=True))
 
 
 def _is_suspended_p_vol(replica: Replica) -> bool:

@@ -5,7 +5,6 @@ only an operator knows whether the originals will return. This command records t
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.stores import VOLUME_ACCEPT, AcceptRequest, AcceptResult
 from storage_model.pair.record import with_rolled_back
+from storage_model.pair.request import needs_new_wwid_without
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.array import Array
 from target.array.backends import check_existing_key
@@ -23,7 +23,7 @@ from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.context import Context, handles
 from target.management.snapshots import describe_wwid_loss
-from target.replication.control.store_change import has_own_writes, make_wwid_change, needs_new_wwid
+from target.replication.control.store_change import has_own_writes
 from target.replication.replica.replica import Replica
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.volumes.block_device import is_block_device
@@ -111,7 +111,7 @@ def list_replica_losses(array: Array, pair: str, replica: Replica | None) -> Ite
     if has_own_writes(record, array.config.serial, replica):
         peer = array.config.peer_site_name
         yield Loss(LossKind.DATA, f"pair {pair} loses its only current replica, which has writes that {peer} lacks")
-    if needs_new_wwid(record, array.config.serial):
+    if needs_new_wwid_without(record, array.config.serial):
         yield describe_wwid_loss(pair)
 
 
@@ -149,10 +149,7 @@ async def adopt_store(array: Array, volume: VolumeConfig, volume_id: str) -> Non
         volume_id = generate_volume_id()
         await access_store(path, partial(write_volume_id, path, volume_id), CHANGE_TIMEOUT_SECONDS)
     if (pair := _find_pair(array, volume)) is not None:
-        record = metadata.load_pair(pair)
-        if needs_new_wwid(record, metadata.serial):
-            record = replace(record, pending_restore=make_wwid_change(record))
-        await metadata.save_pairs({pair: with_rolled_back(record, metadata.serial)})
+        await metadata.save_pairs({pair: with_rolled_back(metadata.load_pair(pair), metadata.serial)})
         await renew_wwid(array, pair)
     records = array.snapshots.list_records(volume=volume.name)
     await array.snapshots.abandon(records, "the backing store of the volume was replaced")

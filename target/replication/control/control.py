@@ -195,11 +195,11 @@ class PairControl:
         """Return True if a write that passed the access checks in ``epoch`` may still be applied.
 
         A split or a new arbiter does not matter. A quorum volume may have a new owner, and a replica that has been the
-        S-VOL in between may have newer data. After a delete, the volume may be a different disk for its hosts.
+        S-VOL in between may have newer data. With a new WWID, the volume is a different disk for its hosts.
         """
         replica = self.replica
         return self.epoch == epoch or (
-            replica.allows_all_access and self.pair.last_s_vol_epoch < epoch and not replica.has_lost_wwid
+            replica.allows_all_access and self.pair.last_s_vol_epoch < epoch and self.pair.last_wwid_epoch <= epoch
         )
 
     async def write_once(self, task: ScsiTask, offset_bytes: int, write: Callable[[], Awaitable[None]]) -> None:

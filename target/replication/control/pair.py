@@ -41,6 +41,9 @@ class Pair:
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
         self.last_s_vol_epoch = -1
         """The latest epoch since the array's start that made or kept this replica the S-VOL."""
+        self.last_wwid_epoch = -1
+        """The latest epoch since the array's start in which the replica had a new WWID."""
+        self._wwid = replica.wwid
         self.release_if_withdrawn: Callable[[], None] = lambda: None
         """Callback that releases the quorum volume if its owner is a local nexus that has withdrawn its claim."""
         self.start_growth: Callable[[], None] = lambda: None
@@ -56,6 +59,8 @@ class Pair:
         """
         if self.replica.role is PairRole.S_VOL:
             self.last_s_vol_epoch = value.epoch
+        if self.replica.wwid != self._wwid:
+            self._wwid, self.last_wwid_epoch = self.replica.wwid, value.epoch
         self.resync.start(value)
         self.reservations.on_epoch_applied()
         self.lu_sync.on_epoch_applied()

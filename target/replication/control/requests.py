@@ -26,7 +26,7 @@ from storage_model.pair.request import (
     next_epoch,
     proposed_epochs,
 )
-from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.pair.tiebreak import is_failover_ready, make_forced_epoch, takeover_logs
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, FORWARD_MARGIN_SECONDS
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
@@ -318,6 +318,10 @@ class Requests:
                 p_vol_written=replica.has_unsynced_data,
                 volume_ids=replica.volume_ids,
                 joins_group=identity.is_stretched and any(each.is_member for each in self._replicas.values()),
+                # The verbs of Figure 4 name no source, and a claim must not take the disk from its host.
+                renews_wwid=asked.good_side is not Side.NONE
+                and asked.claim is None
+                and replica.needs_new_wwid(asked.good_side),
             )
 
         return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)

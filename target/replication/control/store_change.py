@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from storage_model.errors import UserError
-from storage_model.pair.record import PairRecord, PairRefused, PendingRestore, derive_wwid, next_unused_epoch
+from storage_model.pair.record import PairRecord, PairRefused
 from storage_model.pair.replica_state import is_copy_target
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
@@ -53,17 +53,6 @@ def has_own_writes(record: PairRecord, serial: str, replica: Replica | None) -> 
     return is_ahead and not (is_copy_target(record, record.committed.role_at(serial)) or serial in record.rolled_back)
 
 
-def needs_new_wwid(record: PairRecord, serial: str) -> bool:
-    """Return True if discarding the local replica takes the hosts of the P-VOL back to older data."""
-    return record.committed.p_serial == serial and has_own_writes(record, serial, None)
-
-
-def make_wwid_change(record: PairRecord) -> PendingRestore:
-    """Return the ``pending_restore`` with which the next resync gives both replicas a new WWID."""
-    wwid = derive_wwid(record.basis.wwid, next_unused_epoch(record))
-    return replace(record.pending_restore or PendingRestore(), wwid=wwid)
-
-
 async def hand_over_p_vol(control: PairControl) -> None:
     """Move the P-VOLs of a stretched group to the peer, if this array has them in PAIR. Raises UserError."""
     replica = control.replica
@@ -102,8 +91,6 @@ async def locked_for_store_change(control: PairControl, *, force: bool) -> Async
             )
         for each in control.group.replicas.values():
             each.peer.start_grace_period()  # writes that the fence level blocks are retried
-        if needs_new_wwid(replica.record, replica.identity.serial):
-            await replica.save_pending_restore(make_wwid_change(replica.record))
         await replica.save_rolled_back({replica.identity.serial})
         await control.group.replicas.stop_mirroring(replica, "the backing store is being replaced")
         await replica.persist()

@@ -211,16 +211,18 @@ class PairedVolume:
         self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool, *, atomic: bool = False
     ) -> None:
         replica = self._replica
-        owner, was_paired = replica.record.committed.owner, replica.role is not PairRole.SMPL
+        admitted, was_paired = replica.record.basis, replica.role is not PairRole.SMPL
         if replica.host_gate.close_count:
             await replica.host_gate.enter()
         else:
             replica.host_gate.enter_nowait()
         try:
-            if replica.record.committed.owner != owner:
+            if replica.record.committed.owner != admitted.owner:
                 raise CheckCondition(
                     SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE
                 )  # the owner changed after the access check, so the host must retry
+            if was_paired and replica.record.basis.wwid != admitted.wwid:
+                raise InTransition("the WWID has changed since the access check")
             role = replica.role
             if role is PairRole.P_VOL:
                 await self._primary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic)

@@ -26,7 +26,8 @@ from storage_model.pair.record import (
     without_disk_failed,
 )
 from storage_model.pair.replica_state import DataState, PairIdentity, ReadMode, WriteMode, compute_replica_state
-from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
+from storage_model.pair.request import needs_new_wwid
+from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Side
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.pair_status import ImageStatus
@@ -282,6 +283,11 @@ class Replica:
         """True if the pair was deleted, and this volume has not kept the pair's WWID."""
         return self.role is PairRole.SMPL and self.record.committed.wwid not in ("", self.wwid)
 
+    def needs_new_wwid(self, source: Side) -> bool:
+        """Return True if a resync from ``source`` would give the pair a new WWID. The leader's result is decisive."""
+        is_split_brain = self.is_split_brain or self.has_superseded_writes
+        return needs_new_wwid(self.record, source, is_quorum=self.identity.is_quorum, is_split_brain=is_split_brain)
+
     @property
     def is_leader(self) -> bool:
         """True if this array orders the pair's requests and proposes its epochs."""
@@ -400,12 +406,13 @@ class Replica:
         """True if this replica has acknowledged writes that were not sent to the peer.
 
         After a fault in PAIR the dirty bits cannot show this, because a crash also leaves mirrored regions dirty.
+        Nor can those of a rolled-back replica, which also mark the regions that it lacks.
         """
         if self.record.committed.empty_at == self.identity.serial:
             return False
         if self.record.committed.is_restored and self.record.committed.superseded == self.identity.serial:
             return True  # the peer has discarded the writes since its resync image
-        if (self.state is PairState.PSUE and self.record.was_in_sync) or self.is_failover_ready:
+        if (self.state is PairState.PSUE and self.record.was_in_sync) or self.is_failover_ready or self.is_rolled_back:
             return self.identity.serial in self.record.ahead
         return self.has_unsynced_data
 

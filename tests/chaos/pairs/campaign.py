@@ -20,7 +20,7 @@ from tests.chaos.pairs.operator import Operator
 from tests.chaos.pairs.ownership_history import OwnershipHistory
 from tests.chaos.pairs.stage import ARRAY, Stage
 from tests.chaos.pairs.volumes import DATA, QUORUM, SITES, VOLUMES
-from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, Writer
+from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, Writer, rescan_if_needed
 from tests.simulation.clients import FLUSH, Client
 
 _HOSTS = (("a", "host-a"), ("b", "host-b"), ("a", "host-c"))
@@ -215,6 +215,7 @@ class Campaign:
                     outcome = await execute_with_ua_retry(
                         site.operator, volume.pair.lun, FLUSH, b"", 0, COMMAND_SECONDS
                     )
+                    await rescan_if_needed(site.operator, volume.pair.lun, outcome)
                     reserved = volume.pair is QUORUM and outcome.status == ScsiStatus.RESERVATION_CONFLICT
                     return reserved or outcome.status == ScsiStatus.GOOD
             return False

@@ -5,7 +5,7 @@ from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
-from storage_model.standards.scsi_sense import SenseKey, decode_sense
+from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.pairs.blocks import VolumeBlocks, encode
 from tests.chaos.pairs.journal import Journal
@@ -16,6 +16,7 @@ COMMAND_SECONDS = 5.0
 _UNIT_BLOCKS = 16
 _BACK_OFF_SECONDS = 0.03
 _READS = 0.15
+_IDENTIFY = bytes.fromhex("12018300ff00")
 
 
 class VolumeUnderTest:
@@ -65,6 +66,7 @@ class Initiator:
         outcome = await self.client.execute(
             volume.pair.lun, write_cdb(lbas.start, len(lbas)), data, timeout=COMMAND_SECONDS
         )
+        await rescan_if_needed(self.client, volume.pair.lun, outcome)
         if outcome.status == ScsiStatus.GOOD:
             self._journal.counts["writes acknowledged"] += 1
             volume.blocks.acknowledge(lbas, number)
@@ -86,6 +88,13 @@ class Initiator:
             violation = volume.blocks.wrong(lba, outcome.data_in[index * BLOCK : (index + 1) * BLOCK])
             if violation:
                 self._journal.violated(f"{volume.pair.name}, read by {self.client.name}: {violation}")
+
+
+async def rescan_if_needed(client: Client, lun: int, outcome: ScsiOutcome) -> None:
+    """Identify the disk again if ``outcome`` shows that a resync has changed its WWID. Raises SessionError."""
+    is_check_condition = outcome.status == ScsiStatus.CHECK_CONDITION
+    if is_check_condition and decode_sense(outcome.sense).asc_ascq == AscAscq.LOGICAL_UNIT_NOT_SUPPORTED:
+        await client.execute(lun, _IDENTIFY, data_in_length=255, timeout=COMMAND_SECONDS)
 
 
 def refused_untouched(outcome: ScsiOutcome) -> bool:

@@ -201,6 +201,8 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
         assert "SPLIT BRAIN" in output and "keep the data of array 30095: pairctl resync data0 --good p" in output
         status, _, error = await pairctl(b, "takeover", "data0")
         assert (status, "specify the resync source" in error) == (225, True)
+        assert "a new WWID can make the hosts at both sites rescan" in output
+        assert "data0 gets a new WWID" in (await pairctl(b, "resync", "data0", "--good", "p", "--dry-run")).output
         assert (await pairctl(a, "resync", "data0", "--good", "p"))[0] == 0
         await arrays.b.until(0, PairState.PAIR)
         assert arrays.b.file("data0")[100 * 512 : 101 * 512] == b"a" * 512
