@@ -84,8 +84,8 @@ class FrameType(IntEnum):
     """
     PAIR_STATUS = 22
     """The sender's view of a pair, sent by both arrays when the link comes up. Payload: the committed epoch, the dirty
-    bitmap and the reservation state. ``flags``: :class:`PeerStatusFlag`. The statuses of a consistency group are sent
-    as one batch; ``statuses_left`` counts down to 0.
+    bitmap and the reservation state. ``status_flags``: :class:`PeerStatusFlag`. The statuses of a consistency group are
+    sent as one batch; ``statuses_left`` counts down to 0.
     """
     READY = 23
     """Check whether the receiver's volume can join a new pair. ``flags``: :class:`ReadyFlag`.
@@ -222,6 +222,8 @@ class PeerStatusFlag(IntFlag):
     """The receiver's disk has lost acknowledged writes of this epoch."""
     DISK_RECOVERED = 128
     """The sender's disk had lost writes, but all affected regions have since been rewritten."""
+    RECEIVER_WRITTEN = 256
+    """The rolled-back receiver had acknowledged writes that the sender lacks. Its own record of them may be lost."""
 
 
 class ReadyFlag(IntFlag):
@@ -282,6 +284,11 @@ class Frame:
     def pair_state(self) -> int:
         """STATE, PAIR_STATUS: the sender's ``PairState`` value, not yet validated."""
         return self.length_bytes
+
+    @property
+    def status_flags(self) -> PeerStatusFlag:
+        """PAIR_STATUS: the flags, of which those beyond the first eight are in the field ``epoch``."""
+        return PeerStatusFlag(self.flags | (self.epoch & 0xFF) << 8)
 
     @property
     def statuses_left(self) -> int:
@@ -565,7 +572,7 @@ def pair_status_frame(
     pair: int, pair_state: int, flags: PeerStatusFlag, payload: bytes, statuses_left: int = 0
 ) -> Frame:
     """Build a PAIR_STATUS frame; :attr:`FrameType.PAIR_STATUS` describes the payload."""
-    return Frame(FrameType.PAIR_STATUS, pair, 0, 0, statuses_left, pair_state, flags, payload)
+    return Frame(FrameType.PAIR_STATUS, pair, 0, flags >> 8, statuses_left, pair_state, flags & 0xFF, payload)
 
 
 def heartbeat_frame(sequence: int, heartbeat_ack: int, witness_generation: int, flags: HeartbeatFlag) -> Frame:

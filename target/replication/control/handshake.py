@@ -162,6 +162,8 @@ class Handshake:
             flags |= PeerStatusFlag.SENDER_ROLLED_BACK
         if identity.peer_serial in record.rolled_back:
             flags |= PeerStatusFlag.RECEIVER_ROLLED_BACK
+            if self._replica.role is PairRole.S_VOL and record.is_known_stale(identity.serial):
+                flags |= PeerStatusFlag.RECEIVER_WRITTEN
         if flags and record.was_in_sync:
             flags |= PeerStatusFlag.WAS_IN_SYNC
         if identity.serial in record.disk_failed:
@@ -192,6 +194,8 @@ class Handshake:
         if PeerStatusFlag.RECEIVER_ROLLED_BACK in health_flags:
             # A rolled-back replica cannot know whether the last copy finished, so take that from the peer too.
             await replica.save_state_rollback(equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
+        if PeerStatusFlag.RECEIVER_WRITTEN in health_flags and replica.is_rolled_back:
+            await replica.save_ahead(replica.identity.serial)  # so that the resync assigns a new WWID
         await replica.save_rolled_back(rolled_back)
 
     @property

@@ -18,7 +18,12 @@ from storage_model.protocol.link_frames import (
 from storage_model.reservations.replicated import ReservationUpdate
 from storage_model.volume import MediumFailure
 
-ROLLBACK_FLAGS = PeerStatusFlag.SENDER_ROLLED_BACK | PeerStatusFlag.RECEIVER_ROLLED_BACK | PeerStatusFlag.WAS_IN_SYNC
+ROLLBACK_FLAGS = (
+    PeerStatusFlag.SENDER_ROLLED_BACK
+    | PeerStatusFlag.RECEIVER_ROLLED_BACK
+    | PeerStatusFlag.WAS_IN_SYNC
+    | PeerStatusFlag.RECEIVER_WRITTEN
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +54,7 @@ class PeerStatus:
     def decode(cls, frame: Frame) -> "PeerStatus":
         """Decode a PAIR_STATUS frame. Raises RemoteProtocolError."""
         committed, bitmap, reservations = decode_parts(frame.payload, 3)
-        flags = PeerStatusFlag(frame.flags)
+        flags = frame.status_flags
         written, nothing_prepared = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
         fields = (
             decode_payload(PairEpoch, committed, "the peer's pair epoch"),

@@ -19,6 +19,7 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pa
 
 OLD, NEW = b"O" * BLOCK, b"N" * BLOCK
 MANUAL_INTERVENTION_REQUIRED = (0x2, 0x0403)
+LOGICAL_UNIT_NOT_SUPPORTED = (0x5, 0x2500)
 SYNCHRONIZE_CACHE = bytes([0x35, *bytes(9)])
 
 
@@ -84,6 +85,33 @@ async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s
     await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
     await arrays.mirroring()
     assert (await arrays.a.read(0, 8)).data_in == NEW and arrays.equal()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_state_restored", [False, True])
+async def test_resync_of_a_rolled_back_p_vol_from_a_stale_s_vol_stops_the_hosts(
+    arrays: PairOfArrays, is_state_restored: bool
+) -> None:
+    """If the state directory is restored too, only the S-VOL's array still knows of the unreplicated write."""
+    await arrays.create()
+    assert (await arrays.b.read(0, 8)).status == 0
+    a, backup = arrays.a, arrays.a.directory / "backup"
+    shutil.copytree(a.state, backup, ignore=shutil.ignore_patterns("*.sock"))
+    await a.control(0, PairOut.SPLIT)
+    assert (await a.write(0, 8, NEW)).status == 0
+    generation = stored_generation(backup, "array")
+    await wait_until(lambda: stored_generation(arrays.b.state, "peer") > generation, what="a later generation")
+    await a.stop()
+    if is_state_restored:
+        shutil.rmtree(a.state)
+        shutil.copytree(backup, a.state)
+    else:
+        shutil.copy2(backup / "data.vol", a.state)
+    await a.start()
+    await arrays.linked()
+    await a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
+    await arrays.mirroring()
+    assert sense_of(await arrays.b.read(0, 8)) == LOGICAL_UNIT_NOT_SUPPORTED
 
 
 async def start_offline(array: ArrayUnderTest) -> str:
