@@ -272,12 +272,21 @@ class ServedVolume:
         if self._context.server.faults.emulates_write_cache and self.unit.coordinator is None:
             self.unit.volume = add_write_cache(self.unit.volume)
 
-    async def flush_inherited_writes(self) -> None:
-        """Flush the writes that a crashed process has left in the page cache. Raises VolumeError.
+    async def flush_and_stamp(self, *, should_flush: bool) -> None:
+        """Flush the store if ``should_flush``, and advance the stamp of its file. Raises VolumeError.
 
         If the flush fails, the replica has lost writes, and both arrays must know that before a resync copies from it.
         """
-        await (self.store if self.control is None else self.control.replica).flush()
+        if should_flush:
+            await (self.store if self.control is None else self.control.replica).flush()
+        if (path := self.stamped_file) is not None:
+            await self._context.storage.closed_volumes.stamp(self.backend.volume_id, path)
+
+    @property
+    def stamped_file(self) -> Path | None:
+        """The volume's file, if it can have a stamp (``target.state.closed_volumes``)."""
+        can_stamp = self._context.storage.is_durable and not self.config.write_protected
+        return self.backend.regular_file if can_stamp else None
 
     @property
     def has_inherited_writes(self) -> bool:

@@ -52,7 +52,7 @@ from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.file_store import SideFileDirectory
 from target.state.metadata_store import ServedFile
 from target.volumes.file_volume import FileVolume
-from target.volumes.shutdown import close_volumes, flush_all
+from target.volumes.shutdown import close_volumes
 from target.volumes.store_access import StoreUnresponsive, access_store
 from target.volumes.volume_identity import check_unique_volume_ids
 
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.array")
 
 START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after a crash, before it continues in parallel
+STAMP_INTERVAL_SECONDS = 60.0  # after a crash, a restored copy that is younger than this may pass for the file
 CLOSE_TIMEOUT_SECONDS = 5.0  # how long a reload waits for the disk of a volume that it removes
 REVOCATION_WAIT_SECONDS = 2.0  # how long it waits for the exports of a removed host to end
 UNEXPORT_WAIT_SECONDS = 10.0  # how long a command waits for the deletion of an export's overlay
@@ -101,6 +102,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         )
         self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)
         self._unexports = RunningTasks()  # at most one for each snapshot
+        self._stamping = BackgroundTasks("volume stamps")
         self.copy_throttle = make_throttle(config.copy_rate)
         free_space = partial(self._drop_resync_images, asyncio.get_running_loop())
         self._context = VolumeContext(
@@ -168,6 +170,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         await self.record_files()
         await self.start_pairs(config.pairs, peer)
         await self.flush_after_crash(self.values())
+        self._stamping.add(asyncio.create_task(self._stamp_written_files()))
 
     async def check(self) -> None:
         """Open and close the stores, and raise UserError unless :meth:`start` would serve all volumes and pairs."""
@@ -345,9 +348,34 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 self._context.on_pair_changed(control.replica)
 
     async def flush_after_crash(self, volumes: Iterable[ServedVolume]) -> None:
-        """Flush the writes that a crashed process has left in the page cache, but wait only briefly for that."""
-        flushes = [volume.flush_inherited_writes for volume in volumes if volume.has_inherited_writes]
-        await flush_all(flushes, START_FLUSH_TIMEOUT_SECONDS)
+        """Flush the writes that a crashed process has left in the page cache, and stamp the files. Waits briefly."""
+        due = [each for each in volumes if each.has_inherited_writes or each.stamped_file is not None]
+        if tasks := [self._start_stamp(each, should_flush=each.has_inherited_writes) for each in due]:
+            await asyncio.wait(tasks, timeout=START_FLUSH_TIMEOUT_SECONDS)
+
+    async def stamp(self, names: Iterable[str]) -> None:
+        """Stamp the files of volumes that have just been flushed. Waits briefly."""
+        if tasks := [self._start_stamp(self[name], should_flush=False) for name in names if name in self]:
+            await asyncio.wait(tasks, timeout=START_FLUSH_TIMEOUT_SECONDS)
+
+    def _start_stamp(self, volume: ServedVolume, *, should_flush: bool) -> asyncio.Task[None]:
+        async def run() -> None:
+            with suppress(VolumeError):  # the flush logs it, and that of a replica notifies the peer
+                await volume.flush_and_stamp(should_flush=should_flush)
+
+        self._stamping.add(task := asyncio.create_task(run()))
+        return task
+
+    async def _stamp_written_files(self) -> None:
+        """Periodically stamp the files that were written, one at a time, until cancelled."""
+        closed_volumes = self._context.storage.closed_volumes
+        while True:
+            await asyncio.sleep(STAMP_INTERVAL_SECONDS)
+            for volume in list(self.values()):
+                path = None if volume.is_stalled else volume.stamped_file
+                is_due = path is not None and await closed_volumes.needs_stamp(volume.backend.volume_id, path)
+                if is_due and self.get(volume.name) is volume:
+                    await asyncio.wait([self._start_stamp(volume, should_flush=True)], timeout=STAMP_INTERVAL_SECONDS)
 
     def add(self, volume: ServedVolume) -> None:
         """Start serving a staged volume, and notify hosts of the new LUN."""
@@ -430,6 +458,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     async def close(self, *, has_crashed: bool) -> bool:
         """Close all volumes at shutdown, after their pairs have stopped. Return True if no close has failed."""
+        self._stamping.cancel()
         closed = await close_volumes(
             {name: partial(each.close, has_crashed=has_crashed) for name, each in self.items()}
         )

@@ -4,23 +4,29 @@ A file that was restored from a backup has the same volume ID but older data, so
 write that bypasses the array also changes the volume's snapshots, because nothing copies the old data.
 
 The size and mtime of a file are therefore recorded when it is closed, and compared when it is opened. The record
-is deleted before the array itself changes the file, so there is no comparison after a crash. The record of a changed
-file remains until the array has stored the consequences.
+is deleted before the array itself changes the file. The record of a changed file remains until the array has stored the
+consequences.
+
+After a crash there is no such record, and the mtime cannot tell a foreign write from the array's last one. An open file
+therefore has a *stamp*, an increasing number in an extended attribute. Each stamp is durable in the file before it is
+stored in the metadata, so a file with a lower one is an earlier copy, whatever a power loss or the clock has done.
 """
 
 import asyncio
 import logging
 import os
+from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
+from threading import Lock
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.state.metadata_store import ClosedVolume, MetadataStore
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
-from target.volumes.volume_identity import read_volume_id
+from target.volumes.volume_identity import advance_stamp, read_stamp, read_volume_id
 
 log = logging.getLogger("pairvol.array")
 
@@ -33,15 +39,43 @@ class ClosedVolumes:
     def __init__(self, store: MetadataStore) -> None:
         self._store = store
         self._closed = store.load_closed_volumes()
+        self._stamps = store.load_stamps()
+        self._stamped_mtimes: dict[str, int] = {}
+        self._stamp_locks: defaultdict[str, Lock] = defaultdict(Lock)  # an overdue thread must not lower a stamp
 
     def get_name(self, volume_id: str) -> str | None:
         """Return the name under which a volume was last served, or None if it has no record."""
         return self._closed[volume_id].name if volume_id in self._closed else None
 
     def has_changed(self, volume_id: str, path: Path | None) -> bool:
-        """Return True if the file's size or mtime differs from its record. Blocks."""
-        closed = self._closed.get(volume_id)
-        return bool(path and closed and closed.stat and _is_unchanged(path, closed.stat) is False)
+        """Return True if the file differs from its record or, without one, has an earlier stamp. Blocks."""
+        if path is None:
+            return False
+        if (closed := self._closed.get(volume_id)) and closed.stat:
+            return _is_unchanged(path, closed.stat) is False
+        return (stamp := read_stamp(path)) is not None and stamp < self._stamps.get(volume_id, 0)
+
+    async def stamp(self, volume_id: str, path: Path) -> None:
+        """Make all present copies of an open file recognizable as older, if its file system and the metadata allow.
+
+        Flush the volume first, so that the volume learns of a write-back error before this sync does.
+        """
+        lock = self._stamp_locks[volume_id]
+
+        def advance() -> tuple[int, int]:
+            with lock:
+                return advance_stamp(path)
+
+        with suppress(OSError, StoreUnresponsive, VolumeError):  # the previous stamp stays valid
+            stamp, mtime_ns = await access_store(path, advance, CHANGE_TIMEOUT_SECONDS)
+            await self._store.save_stamps({volume_id: stamp})
+            self._stamps[volume_id], self._stamped_mtimes[volume_id] = stamp, mtime_ns
+
+    async def needs_stamp(self, volume_id: str, path: Path) -> bool:
+        """Return True if an open file was written since its last stamp."""
+        with suppress(OSError, StoreUnresponsive):
+            return (await access_store(path, path.stat)).st_mtime_ns != self._stamped_mtimes.get(volume_id)
+        return False
 
     def mark_changed(self, name: str, volume_id: str) -> None:
         """Give a file that has lost data a record that no file matches, unless it has one from a clean stop. Blocks.
@@ -90,11 +124,13 @@ class ClosedVolumes:
         return {volume_id: (self._closed[volume_id], path)} if self.is_as_closed(volume_id, path) else {}
 
     async def clear(self, ids_by_name: Mapping[str, str]) -> None:
-        """Durably delete the records with one of these volume names or IDs. Raises MediumFailure.
+        """Durably delete the records and stamps with one of these volume names or IDs. Raises MediumFailure.
 
         Call this before the first write to the volumes.
         """
         names, ids = ids_by_name.keys(), set(ids_by_name.values())
+        await self._store.save_stamps(dict.fromkeys(sorted(ids & self._stamps.keys())))
+        self._stamps = {key: stamp for key, stamp in self._stamps.items() if key not in ids}
         await self._save({key: None for key, closed in self._closed.items() if key in ids or closed.name in names})
 
     async def record(self, name: str, volume_id: str, path: Path | None) -> None:

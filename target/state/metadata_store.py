@@ -96,6 +96,8 @@ CREATE TABLE IF NOT EXISTS snapshot (
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
 ) STRICT;
+-- The stamp that each volume file is known to have reached since it was last opened.
+CREATE TABLE IF NOT EXISTS volume_stamp (volume_id TEXT PRIMARY KEY, stamp INTEGER NOT NULL) STRICT;
 -- Data that is never read: it tests the disk, and reserves space.
 CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 """
@@ -564,6 +566,21 @@ class MetadataStore:
         ]
         if statements:
             await self._execute_all("the mtime of a closed volume", statements)
+
+    def load_stamps(self) -> dict[str, int]:
+        """Return the stamps of the volume files, by volume ID."""
+        return dict(self._fetch_all("SELECT volume_id, stamp FROM volume_stamp"))
+
+    async def save_stamps(self, changes: Mapping[str, int | None]) -> None:
+        """Durably store the stamps of volume files, by volume ID. None deletes one. Raises MediumFailure."""
+        statements: list[_Statement] = [
+            ("DELETE FROM volume_stamp WHERE volume_id = ?", (key,))
+            if stamp is None
+            else ("REPLACE INTO volume_stamp VALUES (?, ?)", (key, stamp))
+            for key, stamp in changes.items()
+        ]
+        if statements:
+            await self._execute_all("the stamp of a volume file", statements)
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""

@@ -1,4 +1,4 @@
-"""Parallel closing of volumes at shutdown, and flushing of inherited writes at startup. [IO]"""
+"""Parallel flushing and closing of volumes at shutdown. [IO]"""
 
 import asyncio
 import logging

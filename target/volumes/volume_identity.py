@@ -10,6 +10,7 @@ import os
 import re
 import secrets
 import tempfile
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -27,6 +28,7 @@ VOLUME_ID_XATTR = "user.pairvol.identity"
 _VOLUME_ID_PATTERN = re.compile(rb"[0-9a-f]{32}")
 
 PAIR_XATTR = "user.pairvol.paired"
+STAMP_XATTR = "user.pairvol.stamp"
 
 
 def sidecar_path(volume: Path) -> Path:
@@ -161,6 +163,27 @@ def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
         if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):  # an image in a read-only location
             return sha256(f"{machine_identity()} {path.resolve()}".encode()).hexdigest()[:32]
         raise UserError(f"volume file {path}: cannot store its volume ID in {sidecar}: {error.strerror}") from None
+
+
+def read_stamp(file: int | Path) -> int | None:
+    """Return the stamp of a file (``target.state.closed_volumes``), or None if it has none. Blocks."""
+    try:
+        return int(os.getxattr(file, STAMP_XATTR))
+    except (OSError, ValueError):
+        return None
+
+
+def advance_stamp(path: Path) -> tuple[int, int]:
+    """Durably increase the stamp of a file. Return it, and the file's mtime in ns before that. Blocks; raises OSError.
+
+    The stamp follows the clock if it can, so that it also exceeds those of copies that were served meanwhile.
+    """
+    with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
+        descriptor = file.fileno()
+        mtime_ns, stamp = os.fstat(descriptor).st_mtime_ns, max((read_stamp(descriptor) or 0) + 1, time.time_ns())
+        os.setxattr(descriptor, STAMP_XATTR, str(stamp).encode())
+        os.fsync(descriptor)
+    return stamp, mtime_ns
 
 
 class PairMarker:

@@ -87,6 +87,7 @@ async def create_snapshot(array: Array, name: str, snapshot: str) -> list[Snapsh
     """
     volumes = check_creation(array, name, snapshot)
     number = await array.snapshots.create(volumes, name, snapshot, check=partial(_check_consistent, array, volumes))
+    await array.volumes.stamp(volumes)  # an earlier copy of a file would falsify the snapshot
     return array.snapshots.list_records(number=number)
 
 

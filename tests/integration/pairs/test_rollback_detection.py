@@ -160,9 +160,9 @@ async def test_blank_replacement_file_is_marked_rolled_back(arrays: PairOfArrays
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize(("in_place", "killed"), [(False, False), (True, False), (False, True)])
 async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back(
-    arrays: PairOfArrays, tmp_path: Path, in_place: bool
+    arrays: PairOfArrays, tmp_path: Path, in_place: bool, killed: bool
 ) -> None:
     """The state directory is current, so no dirty bit covers the write that the backup lacks."""
     await arrays.create()
@@ -174,7 +174,7 @@ async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back
     assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags, "the file is unmodified"
     await arrays.mirroring()
     assert (await arrays.a.write(0, 8, NEW)).status == 0
-    await arrays.b.stop()
+    await (arrays.b.kill() if killed else arrays.b.stop())
     if in_place:
         volume.write_bytes(backup.read_bytes())
     else:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import stat
 import threading
 from pathlib import Path
@@ -18,11 +19,13 @@ from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, San
 from storage_model.standards.scsi_task import ScsiStatus
 from target.array.array import Array
 from target.array.backends import is_stalled
+from target.array.snapshots.operations import create_snapshot
 from target.cli.check import check_start
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
 from target.volumes.file_volume import FileVolume
+from target.volumes.volume_identity import advance_stamp, read_stamp
 from tests.support.array_reload import reload_array
 from tests.support.loop_device import AttachLoop
 from tests.support.snapshot_array import (
@@ -105,6 +108,39 @@ async def test_file_modified_while_the_array_was_stopped_loses_its_snapshots(tmp
     modify(tmp_path / "v.img")
     async with running(tmp_path, FILE + pair) as array:
         assert list_states(array) == [MODIFIED] and not (tmp_path / "v.img.snapshots").exists()
+
+
+async def test_file_restored_after_a_crash_loses_its_snapshots_and_its_wwid(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        wwid = array.units[0].identity.serial
+        shutil.copy2(tmp_path / "v.img", tmp_path / "copy")
+        await array.volumes["v"].filter.write(0, OLD)
+        await create_snapshot(array, "v", "s")
+        await array.crash()
+    shutil.copy2(tmp_path / "copy", tmp_path / "v.img")
+    async with running(tmp_path, FILE) as array:
+        assert list_states(array) == [MODIFIED] and array.units[0].identity.serial != wwid
+        wwid = array.units[0].identity.serial
+        await array.crash()
+    async with running(tmp_path, FILE) as array:
+        assert array.units[0].identity.serial == wwid
+
+
+async def test_written_file_is_stamped_periodically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("target.array.volumes.STAMP_INTERVAL_SECONDS", 0.01)
+    async with running(tmp_path) as array:
+        stamp = read_stamp(tmp_path / "v.img")
+        modify(tmp_path / "v.img")
+        await wait_until(lambda: stamp not in array.metadata.load_stamps().values(), what="a later stamp")
+        assert stamp is not None
+
+
+async def test_power_loss_between_the_stamp_and_its_record_is_no_change(tmp_path: Path, number: int) -> None:
+    async with running(tmp_path) as array:
+        advance_stamp(tmp_path / "v.img")
+        await array.crash()
+    async with running(tmp_path) as array:
+        assert await read_snapshot(array, number) == OLD
 
 
 async def test_renamed_volume_keeps_its_snapshots(tmp_path: Path, number: int) -> None:
