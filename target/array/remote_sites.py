@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from storage_model.health.facts import CatalogProblem
-from storage_model.pair.states import PairRole
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
@@ -65,22 +64,13 @@ class RemoteSites:
             self._execute_call,
             self.has_connected.set,
             self._apply_holds,
-            self._invalidate_unpaired_snapshots,
+            self._volumes.on_state_rolled_back,
         )
         return self.peer
 
     def _apply_holds(self) -> None:
         for volume in self._volumes.values():
             volume.apply_hold()
-
-    async def _invalidate_unpaired_snapshots(self) -> None:
-        """Invalidate the snapshots that a rollback of the state directory may have falsified. Replicas do their own."""
-        for volume in list(self._volumes.values()):
-            if volume.backend.is_persistent and (
-                volume.control is None or volume.control.replica.role is PairRole.SMPL
-            ):
-                reason = "the state directory was rolled back to a backup"
-                await self._volumes.snapshots.on_data_lost(volume.name, reason, is_suspected=True)
 
     @asynccontextmanager
     async def adding_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> AsyncIterator[None]:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
 from storage_model.nexus import normalise_name
+from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
@@ -468,6 +469,24 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         return closed == self.keys()
 
     # Services for the snapshots
+
+    async def on_state_rolled_back(self) -> None:
+        """Invalidate the snapshots that a rollback of the state directory may have falsified. Raises MediumFailure.
+
+        Served replicas do their own. A closed file keeps its snapshots if its record can verify it when it is opened.
+        """
+        reason, closed_volumes = "the state directory was rolled back to a backup", self._context.storage.closed_volumes
+        offline = {volume.name: volume for volume in self.offline.volumes}
+        for name in dict.fromkeys(record.volume for record in self.snapshots.list_records()):
+            if (volume := self.get(name)) is not None:
+                is_unpaired = volume.control is None or volume.control.replica.role is PairRole.SMPL
+                if volume.backend.is_persistent and is_unpaired:
+                    await self.snapshots.on_data_lost(name, reason, is_suspected=True)
+                continue
+            closed = closed_volumes.find_record(name)
+            may_be_rbd = offline[name].rbd is not None if name in offline else closed is not None
+            if not (may_be_rbd or (closed is not None and closed.stat)):  # Ceph's snapshots do not depend on the state
+                await self.snapshots.abandon(self.snapshots.list_records(volume=name), reason)
 
     def list_side_files(self) -> dict[str, SideFileDirectory]:
         """Return the directories with the side files of the snapshots that are not lost, by volume name."""

@@ -47,6 +47,10 @@ class ClosedVolumes:
         """Return the name under which a volume was last served, or None if it has no record."""
         return self._closed[volume_id].name if volume_id in self._closed else None
 
+    def find_record(self, name: str) -> ClosedVolume | None:
+        """Return the record of the volume that was last served under ``name``, if any."""
+        return next((closed for closed in self._closed.values() if closed.name == name), None)
+
     def has_changed(self, volume_id: str, path: Path | None) -> bool:
         """Return True if the file differs from its record or, without one, has an earlier stamp. Blocks."""
         if path is None:

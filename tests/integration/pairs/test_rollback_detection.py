@@ -29,8 +29,11 @@ def stored_generation(state: Path, whose: str) -> int:
         return int(metadata.execute(f"SELECT generation FROM {whose}").fetchone()[0])  # noqa: S608 (a constant)
 
 
-async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
-    """Restore the array's state directory from a backup that lacks one replicated write with no dirty bit."""
+async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest, *, missing: str = "") -> None:
+    """Restore the array's state directory from a backup that lacks one replicated write with no dirty bit.
+
+    The file of the volume ``missing`` is not restored.
+    """
     backup = array.directory / "backup"
     shutil.copytree(
         array.state, backup, ignore=shutil.ignore_patterns("*.sock")
@@ -47,9 +50,10 @@ async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest) -> None:
     )
     await array.kill()
     shutil.rmtree(array.state)
-    shutil.copytree(backup, array.state)
+    shutil.copytree(backup, array.state, ignore=shutil.ignore_patterns(f"{missing}.vol", f"{missing}.img"))
     await array.start()
-    await arrays.linked()
+    if missing != "data":
+        await arrays.linked()
 
 
 async def test_s_vol_restored_from_a_backup_gets_a_full_resync(arrays: PairOfArrays) -> None:
@@ -72,6 +76,20 @@ async def test_rollback_invalidates_the_snapshots_of_an_unpaired_volume(arrays: 
     await wait_until(
         lambda: "snapshot s of volume scratch: valid -> invalid: the state" in arrays.b.log, what="the log"
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["scratch", "data"])
+async def test_rollback_invalidates_the_snapshots_of_an_offline_volume(tmp_path: Path, name: str) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+        await arrays.create()
+        await manage(arrays.b.state, "volume add", name="scratch", size="1MiB")
+        await manage(arrays.b.state, "snapshot create", name=name, snapshot="s")
+        await roll_back(arrays, arrays.b, missing=name)
+        assert f"volume {name} (LUN" in arrays.b.log
+        await wait_until(
+            lambda: f"snapshot s of volume {name}: valid -> invalid: the state" in arrays.b.log, what="log"
+        )
 
 
 async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s_vol(arrays: PairOfArrays) -> None:
