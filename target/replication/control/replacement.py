@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair
-from storage_model.pair.record import PairRecord, PairRefused
+from storage_model.pair.record import PairRecord, PairRefused, with_rolled_back
 from storage_model.pair.replacement import is_known_to_lack_data, with_empty_peer
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, Refusal, Side
@@ -225,8 +225,12 @@ class Replacement:
         if not self._is_retired:
             self._is_retired = True
             log.error("%s", self._describe_retirement())
+        serial = self._serials[0]
         for control in list(self._peer.controls.values()):
-            await control.replica.save_rolled_back({self._serials[0]})
+            await control.replica.save_rolled_back({serial})
+        offline = ((name, self._store.load_pair(name)) for name in self._peer.offline_pairs)
+        if marked := {name: with_rolled_back(each, serial) for name, each in offline if serial not in each.rolled_back}:
+            await self._store.save_pairs(marked)
 
     def _describe_retirement(self) -> str:
         if not (self._peer.controls or self._peer.offline_pairs):

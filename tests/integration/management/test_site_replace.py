@@ -217,6 +217,25 @@ async def test_replaced_machine_does_not_serve_its_p_vol(tmp_path: Path, informa
         assert "berlin has replaced this array" in str(await old.manage("health"))
 
 
+async def test_replica_that_is_offline_when_its_machine_learns_of_the_replacement_stays_unused(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        berlin, old = sites.berlin, sites.paris
+        await old.manage("volume add", name="db", size="1MiB", mode="replicated")
+        await old.stop()
+        await berlin.pairctl("takeover", "db", "--force", "--yes-i-know", "db")
+        await sites.new_machine("paris").join(await issue_token(berlin, "paris"))
+        (file,) = old.state.glob("**/db.img")
+        moved = file.rename(tmp_path / "unmounted")
+        await old.start()
+        await wait_until(lambda: "berlin has replaced this array" in old.log, within=TIMEOUT_SECONDS)
+        await berlin.stop()
+        await old.stop()
+        moved.rename(file)
+        await old.start()
+        assert not await can_read(old)
+        assert "rolled back" in str(await old.manage("health"))
+
+
 async def has_retirement(sites: ManagedSites) -> bool:
     with closing(sqlite3.connect(sites.berlin.state / "metadata.sqlite")) as metadata:
         (identity,) = metadata.execute("SELECT identity FROM retired_peer").fetchone()
