@@ -84,8 +84,9 @@ class FrameType(IntEnum):
     """
     PAIR_STATUS = 22
     """The sender's view of a pair, sent by both arrays when the link comes up. Payload: the committed epoch, the dirty
-    bitmap and the reservation state. ``status_flags``: :class:`PeerStatusFlag`. The statuses of a consistency group are
-    sent as one batch; ``statuses_left`` counts down to 0.
+    bitmap, the reservation state and, for a rolled-back receiver, any initiators with a stale LUN mapping.
+    ``status_flags``: :class:`PeerStatusFlag`. The statuses of a consistency group are sent as one batch;
+    ``statuses_left`` counts down to 0.
     """
     READY = 23
     """Check whether the receiver's volume can join a new pair. ``flags``: :class:`ReadyFlag`.

@@ -593,6 +593,17 @@ class DeviceServer:
         lu.identity = identity
         if is_regained:
             self.lun_identities.rebind(lu)
+        self._check_lun_identities(lu)
+
+    def set_stale_initiators(self, lu: LogicalUnit, names: Collection[str]) -> None:
+        """Flag the nexuses of the initiators ``names`` as stale, now or at their login, unless they know the LU.
+
+        An array that has lost its state cannot know which hosts had an earlier disk at the LUN, but its peer does.
+        """
+        self.lun_identities.stale_at_peer[lu.lun] = set(names)
+        self._check_lun_identities(lu)
+
+    def _check_lun_identities(self, lu: LogicalUnit) -> None:
         for nexus in self._nexuses:
             if lu.lun in self.visible_units(nexus):
                 self._check_lun_identity(lu, nexus)

@@ -153,6 +153,8 @@ class Handshake:
         flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | health_flags
         flags |= PeerStatusFlag.NOTHING_PREPARED if nothing_prepared else PeerStatusFlag.NONE
         payload = encode_parts(encode_json(committed), self._resync.compress_bitmap(), reservation_state)
+        if PeerStatusFlag.RECEIVER_ROLLED_BACK in flags and (stale_hosts := replica.hooks.list_stale_hosts()):
+            payload += encode_parts(encode_json(stale_hosts))
         replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
 
     def _health_flags(self) -> PeerStatusFlag:
@@ -188,6 +190,8 @@ class Handshake:
         The caller holds ``change_lock``.
         """
         replica, health_flags = self._replica, status.rollback_flags
+        if status.stale_hosts:
+            replica.hooks.on_stale_hosts(status.stale_hosts)
         if status.committed.epoch != replica.record.committed.epoch:
             return  # the peer's flags belong to a past epoch
         rolled_back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in health_flags else set()

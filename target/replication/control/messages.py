@@ -37,6 +37,7 @@ class PeerStatus:
     - ``rollback_flags``: the ``ROLLBACK_FLAGS`` of the frame.
     - ``sender_lost_writes``, ``receiver_lost_writes``: the peer's disk, or the local one, lost acknowledged writes.
     - ``is_repaired``: the writes that the peer's disk lost have all been overwritten.
+    - ``stale_hosts``: the initiators that know the volume only under an earlier WWID, if the receiver is rolled back.
     """
 
     committed: PairEpoch
@@ -49,11 +50,13 @@ class PeerStatus:
     sender_lost_writes: bool = False
     receiver_lost_writes: bool = False
     is_repaired: bool = False
+    stale_hosts: tuple[str, ...] = ()
 
     @classmethod
     def decode(cls, frame: Frame) -> "PeerStatus":
         """Decode a PAIR_STATUS frame. Raises RemoteProtocolError."""
-        committed, bitmap, reservations = decode_parts(frame.payload, 3)
+        has_hosts = len(decode_parts(frame.payload, None)) > 3
+        committed, bitmap, reservations, *hosts = decode_parts(frame.payload, 3 + has_hosts)
         flags = frame.status_flags
         written, nothing_prepared = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
         fields = (
@@ -69,7 +72,8 @@ class PeerStatus:
             flag in flags
             for flag in (PeerStatusFlag.DISK_FAILED, PeerStatusFlag.PEER_DISK_FAILED, PeerStatusFlag.DISK_RECOVERED)
         )
-        return cls(*fields, sender_lost_writes=lost, receiver_lost_writes=peer_lost, is_repaired=repaired)
+        stale_hosts = decode_payload(tuple[str, ...], hosts[0], "the peer's stale hosts") if hosts else ()
+        return cls(*fields, lost, peer_lost, repaired, stale_hosts)
 
 
 def _decode_state(number: int) -> PairState:

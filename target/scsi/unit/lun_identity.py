@@ -15,6 +15,7 @@ from target.scsi.unit.logical_unit import LogicalUnit
 _IDENTITY_PAGES = (VpdPage.UNIT_SERIAL_NUMBER, VpdPage.DEVICE_IDENTIFICATION)
 MAX_LOST_NEXUSES = 4096
 """Maximum number of remembered nexuses that were lost without a logout. The oldest is evicted first."""
+_EARLIER_WWID = "earlier"  # the record of a nexus whose initiator is stale at the peer
 
 
 class LunIdentities:
@@ -29,6 +30,8 @@ class LunIdentities:
         self._active: dict[ITNexus, dict[int, str]] = {}
         self._lost: dict[ITNexus, dict[int, str]] = {}  # lost without a logout, oldest first
         self._unread: dict[ITNexus, set[int]] = {}  # the LUNs that an active nexus uses without having read their WWIDs
+        self.stale_at_peer: dict[int, set[str]] = {}
+        """The initiators with a stale mapping at the peer, by LUN. They are stale here too until they read the WWID."""
 
     def restore(self, known: Iterable[tuple[ITNexus, Mapping[int, str]]]) -> None:
         """Load the records that were persisted before the array restarted."""
@@ -50,6 +53,12 @@ class LunIdentities:
     def list_lost_users(self, unit: LogicalUnit) -> list[ITNexus]:
         """Like :meth:`list_users`, but return the nexuses that were lost without a logout, and may reconnect."""
         return _find_users(self._lost, unit)
+
+    def list_stale_initiators(self, unit: LogicalUnit) -> list[str]:
+        """Return the initiators that remember another disk at the LU's LUN, and have not found the present one."""
+        records, wwid = (*self._active.items(), *self._lost.items()), _get_wwid(unit)
+        known = {(nexus.initiator_name, wwids[unit.lun]) for nexus, wwids in records if unit.lun in wwids}
+        return sorted({name for name, _ in known if (name, wwid) not in known})
 
     def on_nexus_established(self, nexus: ITNexus) -> None:
         self._active[nexus] = self._lost.pop(nexus, {})
@@ -99,6 +108,7 @@ class LunIdentities:
             rescan = unit.stale_nexuses[nexus] = page == VpdPage.SUPPORTED_PAGES
         if page in _IDENTITY_PAGES and not rescan:
             unit.stale_nexuses.pop(nexus, None)
+            self.stale_at_peer.get(unit.lun, set()).discard(nexus.initiator_name)
             self._unread.get(nexus, set()).discard(unit.lun)
             self._record_wwid(nexus, unit)
         else:
@@ -116,7 +126,13 @@ class LunIdentities:
         A flagged nexus has a stale LUN mapping, and its I/O is rejected until it rescans. Called when the LU becomes
         visible to the nexus and when the identity of the LU changes.
         """
-        known = self._active.get(nexus, {}).get(unit.lun)
+        units, unread = self._active.get(nexus, {}), self._unread.get(nexus, set())
+        is_stale_at_peer = nexus.initiator_name in self.stale_at_peer.get(unit.lun, ())
+        if is_stale_at_peer and (unit.lun not in units or unit.lun in unread):
+            units[unit.lun] = _EARLIER_WWID
+            unread.discard(unit.lun)
+            self.on_change(nexus)
+        known = units.get(unit.lun)
         if known is None or known == _get_wwid(unit):
             return True
         unit.stale_nexuses[nexus] = None

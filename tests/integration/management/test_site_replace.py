@@ -35,7 +35,7 @@ from target.management.setup.token import JoinToken
 from target.replication.witness.etcd import Etcd
 from tests.support.grants import can_read, list_grants
 from tests.support.management import manage
-from tests.support.pair_of_arrays import pair_of_arrays, write_cdb
+from tests.support.pair_of_arrays import pair_of_arrays, sense_of, write_cdb
 from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 
 pytestmark = pytest.mark.slow
@@ -366,3 +366,38 @@ async def test_hand_written_site_is_replaced_once_its_successor_runs(tmp_path: P
         await wait_until(replace, within=TIMEOUT_SECONDS, retry_on=(UserError,))
         await arrays.b.until(0, PairState.PAIR, TIMEOUT_SECONDS)
         assert arrays.b.file("data0").startswith(b"x" * 512)
+
+
+@pytest.mark.parametrize("has_backup", [False, True], ids=["replaced", "restored"])
+async def test_host_from_before_a_restore_is_stale_at_a_site_that_has_forgotten_it(
+    sites: ManagedSites, has_backup: bool
+) -> None:
+    berlin, paris, backup = sites.berlin, sites.paris, sites.directory / "backup"
+    if has_backup:
+        await paris.stop()
+        shutil.copytree(paris.state, backup, ignore=shutil.ignore_patterns("*.sock"))
+        await paris.start()
+        await until_protected(berlin, paris)
+    await berlin.manage("snapshot create", name="db", snapshot="nightly")
+    for site in (berlin, paris):
+        session = await log_in(site, berlin)
+        assert (await execute(session, write_cdb(0, 1), b"x" * 512)).status == 0
+        session.close()
+    await berlin.manage("snapshot restore", name="db", snapshot="nightly", force=True)
+    await paris.kill()
+    await until_state(berlin, DB, PairState.PSUE)
+    if has_backup:
+        shutil.rmtree(paris.state)
+        backup.rename(paris.state)
+    else:
+        paris = sites.new_machine("paris")
+        await paris.join(await issue_token(berlin, "paris"))
+    await paris.start()
+    await sites.linked()
+    if has_backup:
+        await berlin.pairctl("resync", "shop", "--good", "p", "--wait")
+    await until_protected(berlin, paris)
+    with closing(await log_in(paris, berlin)) as session:
+        assert sense_of(await execute(session, write_cdb(0, 1), b"y" * 512)) == (5, 0x2500)
+        await execute(session, bytes((0x12, 1, 0x83, 4, 0, 0)), length=1024)
+        assert (await execute(session, write_cdb(0, 1), b"z" * 512)).status == 0
