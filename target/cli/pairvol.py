@@ -83,6 +83,7 @@ def argument_parser() -> argparse.ArgumentParser:
         help="for a replacement: overwrite this file or block device with the volume; repeatable"
         " (default: a file in the state directory)",
     )
+    join.add_argument("--force", action="store_true", help="overwrite a --file even if it has data")
     for verb in (init, join, token):
         verb.add_argument(
             "--state-dir", metavar="DIR", help="default: /var/lib/pairvol for root, else ~/.local/state/pairvol"

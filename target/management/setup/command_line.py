@@ -72,4 +72,5 @@ def run_command(args: argparse.Namespace) -> JsonObject:
         target_name = None if args.target_name is None else check_iqn(args.target_name, "--target-name")
         return commands.init(state_dir, replace(_site_options(args), target_name=target_name), _read_witness(args))
     token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
-    return asyncio.run(commands.join(state_dir, _site_options(args), token, _parse_files(args.file)))
+    options, files = _site_options(args), _parse_files(args.file)
+    return asyncio.run(commands.join(state_dir, options, token, files, is_forced=args.force))

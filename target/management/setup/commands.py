@@ -11,10 +11,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import ISCSI_PORT, Address, split_address
 from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
 from target.configuration.schema import Document
+from target.management.catalog.volume_drop_in import probe_file_data
 from target.management.setup.bundle import Bundle
 from target.management.setup.exchange import IssuerUnavailable, record_joined, redeem
 from target.management.setup.options import LINK_PORT
@@ -163,10 +165,12 @@ def issue_token(state_dir: Path) -> JsonObject:
     return {"token": token.encode(), "expires_at": token.expires_at}
 
 
-async def join(state_dir: Path, options: SiteOptions, token: JoinToken, files: dict[str, str]) -> JsonObject:
+async def join(
+    state_dir: Path, options: SiteOptions, token: JoinToken, files: dict[str, str], *, is_forced: bool = False
+) -> JsonObject:
     """Set up the second site or a replacement. If the issuer is unavailable, leave the join to the array.
 
-    Raises UserError; a refused token changes nothing.
+    ``files`` may have data only if ``is_forced``. Raises UserError; a refused token changes nothing.
     """
     if options.name == token.issuer:
         raise UserError(f"{token.issuer} is the site that issued the token", fix="give this site another name")
@@ -182,6 +186,10 @@ async def join(state_dir: Path, options: SiteOptions, token: JoinToken, files: d
             await _confirm_membership(site, token)
             reason = _explain_unused_replacement(site, token, options.name)
             return site.describe(peer_site=token.issuer, status="unchanged", reason=reason, volumes=[])
+        unconfirmed = [path for path in files.values() if path not in site.record.files.values()]
+        used = [path for path in unconfirmed if await probe_file_data(Path(path), 512)]
+        losses = tuple(Loss(LossKind.DATA, f"the data in {path} is overwritten") for path in used)
+        Plan(losses=losses).require_confirmation(is_forced=is_forced)
         site.record = replace(site.record, pending_token=token.encode(), files=files or site.record.files)
         try:
             bundle, certificate = await _redeem_with_stored_key(site, token)

@@ -137,8 +137,9 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
         await commands.join(new.state, new.options, JoinToken.decode(token), {"scratch": "x"})
     file = sites.directory / "db.img"
     file.write_bytes(b"x" * (5 << 20))
-    with pytest.raises(UserError, match="has 5242880 bytes, but the volume has 4194304"):
-        await commands.join(new.state, new.options, JoinToken.decode(token), {"db": str(file)})
+    assert f"the data in {file} is overwritten" in (await new.pairvol("join", token, f"--file=db={file}")).error
+    refusal = await new.pairvol("join", token, f"--file=db={file}", "--force")
+    assert "has 5242880 bytes, but the volume has 4194304" in refusal.error
     file.unlink()
     new.settings = await commands.join(new.state, new.options, JoinToken.decode(token), {"db": str(file)})
     health = (await survivor.pairctl("health")).output
