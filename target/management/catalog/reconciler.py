@@ -44,6 +44,7 @@ from target.management.catalog.volume_drop_in import PREFIX, VolumeDropIn, read_
 from target.management.catalog.witness_drop_in import WITNESS, apply_witness
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
+from target.volumes.volume_identity import generate_volume_id
 
 log = logging.getLogger("pairvol.catalog")
 
@@ -227,6 +228,10 @@ class Reconciler:
         if control.replica.role is not PairRole.SMPL or not control.replica.has_nothing_prepared:
             await self._delete_pair(volume, control, removal)
             return True
+        is_left_to_peer = serial not in removal.kept_at and (removal.kept_at or removal.alone_at not in ("", serial))
+        if is_left_to_peer and control.replica.record.committed.wwid_holder == serial:
+            # The peer has deleted the pair independently, perhaps after a takeover, and has kept the WWID too.
+            await self._array.volumes[volume.name].set_wwid(generate_volume_id())
         if is_kept:
             await volume.detach_pair(pending)
         else:

@@ -220,3 +220,19 @@ async def test_volume_leaves_the_group_of_a_snapshot_only_with_force(sites: Mana
     await sites.berlin.manage("snapshot create", name="shop", snapshot="nightly")
     with pytest.raises(UserError, match="snapshot nightly at berlin cannot be restored"):
         await sites.paris.manage("volume set", name="logs", group="other")
+
+
+async def test_file_of_a_former_p_vol_does_not_share_the_wwid_that_the_survivor_has_kept(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    wwid = (await berlin.manage("volume add", name="mail", size="1MiB", mode="replicated"))["wwid"]
+    await berlin.stop()
+    await paris.pairctl("takeover", "mail", "--force", "--yes-i-know", "mail")
+    await paris.manage("volume set", name="mail", mode="local", force=True)
+    await berlin.start()
+
+    async def is_removed() -> bool:
+        return "mail" not in await describe(berlin)
+
+    await wait_until(is_removed, within=TIMEOUT_SECONDS)
+    old = await berlin.manage("volume add", name="old", size="1MiB", file=str(berlin.state / "mail.img"))
+    assert (await describe(paris, "wwid"))["mail"] == (wwid,) != (old["wwid"],)
