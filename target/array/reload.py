@@ -228,7 +228,7 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
     changes = volume_changes(old, config)
     sizes = await volumes.find_new_sizes(changes.retained, config.source)
     pairs = pair_changes(old, config)
-    async with _changing_connections(array, config, secrets), volumes.staging(config, changes.added, sizes):
+    async with _changing_connections(array, config, secrets), volumes.staging(config, changes.added, sizes, offline):
         await _change_pairs(array, config, pairs, sizes)
     for removed in changes.removed:
         await volumes.remove(volumes[removed.name])

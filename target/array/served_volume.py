@@ -412,6 +412,8 @@ async def open_store(
     try:
         check_backing_store(array, config, backend.persistent_id, backend.store.size_bytes, stored)
         was_served = not is_new and bool(identity.list_recorded_ids())
+        if backend.path is not None and not was_served:
+            await storage.served_files.check_not_copy(backend.path, backend.volume_id, config.name, array.volumes)
         if config.remote_url is not None:
             await identity.examine_remote_store(backend)
         elif found_id and backend.regular_file is not None:

@@ -224,18 +224,20 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     @asynccontextmanager
     async def staging(
-        self, config: ArrayConfig, added: Sequence[VolumeConfig], retained_sizes: Mapping[str, int]
+        self, config: ArrayConfig, added: Sequence[VolumeConfig], retained_sizes: Mapping[str, int], offline: OfflineSet
     ) -> AsyncIterator[None]:
         """Create the ``added`` volumes of ``config``, unseen by hosts, and close them again if the body raises.
 
-        ``retained_sizes`` gives the new size in bytes of every other volume, by name. Raises UserError.
+        ``retained_sizes`` gives the new size in bytes of every other volume, by name. ``config`` lacks the volumes that
+        stay ``offline``. Raises UserError.
         """
+        whole = replace(config, volumes=(*config.volumes, *offline.volumes))
         context, backends = self._context, dict[VolumeConfig, Backend]()
         stored = context.storage.metadata.load_known_pairs()
         try:
             async with self._allowing_allocation(config, added):
                 for volume in added:
-                    backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
+                    backends[volume] = await open_store(context, volume, whole, stored, self.config.volumes)
             sizes = await self._check_wwids_and_sizes(config, backends, retained_sizes)
             attached = {volume.pair.config.name for volume in self.values() if volume.pair is not None}
             for pair in config.pairs:

@@ -4,6 +4,7 @@ import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
@@ -12,7 +13,7 @@ from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore, ServedFile
 from target.volumes.block_device import is_block_device, is_missing_device
 from target.volumes.store_access import StoreUnresponsive, access_store
-from target.volumes.volume_identity import read_volume_id
+from target.volumes.volume_identity import format_reset_id_command, read_volume_id
 
 log = logging.getLogger("pairvol.array")
 
@@ -86,6 +87,20 @@ class ServedFiles:
     def has_served(self, volume_id: str) -> bool:
         """Return True if a store with this ID has an entry."""
         return any(each.volume_id == volume_id for each in self._served.values())
+
+    async def check_not_copy(self, path: Path, volume_id: str, name: str, volumes: Iterable[VolumeConfig]) -> None:
+        """Raise UserError if a new store for the volume ``name`` has the ID of another of ``volumes``.
+
+        That volume may be offline, and the array could not start with both once it is back.
+        """
+        for other in volumes:
+            entry = self.find(other)
+            if volume_id and other.name != name and entry and entry.is_configured and entry.volume_id == volume_id:
+                command = await access_store(path, partial(format_reset_id_command, path))
+                raise UserError(
+                    f"volume file {path} has the same volume ID as volume {other.name}",
+                    fix=f"if it is a copy: {command}",
+                )
 
     async def confirm(self, volume: VolumeConfig, volume_id: str) -> None:
         """Durably record that the store with this ID belongs at the volume's path or URL. Raises MediumFailure."""

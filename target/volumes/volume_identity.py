@@ -93,11 +93,11 @@ def _describe_duplicate(path: Path, other: Path) -> UserError:
         return UserError(f"volume files {other} and {path} are the same disk", fix="configure it only once")
     return UserError(
         f"volume files {other} and {path} have the same volume ID because one is a copy",
-        fix=f"if {path} is the copy: {_reset_id_command(path)}",
+        fix=f"if {path} is the copy: {format_reset_id_command(path)}",
     )
 
 
-def _reset_id_command(path: Path) -> str:
+def format_reset_id_command(path: Path) -> str:
     """Return the shell command that deletes the file's ID, so that a new one is generated."""
     sidecar = sidecar_path(path)
     return f"rm {sidecar}" if sidecar.exists() else f"setfattr -x {VOLUME_ID_XATTR} {path}"
@@ -128,7 +128,8 @@ def _read_sidecar(sidecar: Path, path: Path) -> str | None:
 def _parse_volume_id(volume_id: bytes, path: Path) -> str:
     if not _VOLUME_ID_PATTERN.fullmatch(volume_id):
         raise UserError(
-            f"volume file {path}: its volume ID is corrupt", fix=f"to generate a new one: {_reset_id_command(path)}"
+            f"volume file {path}: its volume ID is corrupt",
+            fix=f"to generate a new one: {format_reset_id_command(path)}",
         )
     return volume_id.decode()
 

@@ -132,7 +132,8 @@ class VolumeDropIn:
                 fix=f"for any other path, first run pairctl volume add {self.name} SIZE --file PATH there, and then"
                 " omit --peer-file",
             )
-        await access_store(path, partial(_probe_new_file, path, settings))
+        volume_id = await access_store(path, partial(_probe_new_file, path, settings))
+        await self._array.storage.served_files.check_not_copy(path, volume_id, self.name, config.volumes)
         return path
 
     async def _find_unused_file(self, directory: Path, configured: Collection[Path]) -> Path:
@@ -315,10 +316,13 @@ async def probe_file_data(path: Path, block_length: int) -> bool:
         await store.close()
 
 
-def _probe_new_file(path: Path, settings: VolumeSettings) -> None:
-    probe_file(path, settings.size_bytes, settings.block, read_only=False, thin=settings.is_thin, is_served=False)
+def _probe_new_file(path: Path, settings: VolumeSettings) -> str:
+    """Return the volume ID of ``path``, or "". Blocks; raises UserError unless a new volume could use it."""
+    size_bytes = settings.size_bytes
+    volume_id, _ = probe_file(path, size_bytes, settings.block, read_only=False, thin=settings.is_thin, is_served=False)
     if not os.path.lexists(path):
-        _check_file_size(path.parent, settings.size_bytes)
+        _check_file_size(path.parent, size_bytes)
+    return volume_id
 
 
 def _check_file_size(directory: Path, size_bytes: int) -> None:

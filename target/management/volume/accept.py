@@ -88,6 +88,7 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
     if path is not None:
         volume_id, size_bytes = await access_store(path, partial(_probe, volume, path))
         check_backing_store(context.reloader.config, volume, volume_id, size_bytes, array.metadata.load_known_pairs())
+        await array.storage.served_files.check_not_copy(path, volume_id, name, context.reloader.config.volumes)
     if has_same_data:
         risk = Loss(LossKind.DATA, f"the replicas of pair {pair} differ unnoticed if {path} is not an exact copy")
         return Plan((f"{action}, with its WWID and its snapshots",), (risk,) if pair else ())

@@ -149,7 +149,9 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
         was_removed=any(record.name == volume.name for record in history),
         volumes_by_lun={each.lun: each.name for each in config.volumes},
         avoided_luns=(*(record.lun for record in history), *array.volumes.exports.list_luns()),
-        volumes_by_wwid={each.unit.identity.linux_wwid: name for name, each in array.volumes.items()},
+        volumes_by_wwid={
+            array.units[each.lun].identity.linux_wwid: each.name for each in config.volumes if each.lun in array.units
+        },
         logged_in=tuple({each.nexus.initiator_name for each in array.portal.logged_in if each.nexus is not None}),
     )
 

@@ -216,6 +216,8 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
     else:
         path = path or await _choose_new_file(base_directory(config).absolute(), volume, old, size_bytes)
         has_own_data = await _is_in_use(path, volume, size_bytes)
+        volume_id = await access_store(path, partial(read_volume_id, path)) or ""
+        await array.storage.served_files.check_not_copy(path, volume_id, volume.name, config.volumes)
         space.append(SpaceNeed(site, str(path), await _estimate_space(path, volume, old, size_bytes)))
         losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
     if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:

@@ -352,7 +352,7 @@ async def test_half_restored_volume_is_busy_before_a_reload_starts_its_pair(tmp_
         await array.snapshots.begin_restore(await snapshot_and_overwrite(array))
     async with running(tmp_path, OTHER) as array:
         config = make_config(tmp_path, FILE + OTHER)
-        async with array.volumes.staging(config, config.volumes[:1], {}):
+        async with array.volumes.staging(config, config.volumes[:1], {}, array.volumes.offline):
             assert array.volumes["v"].unit.is_restoring
 
 

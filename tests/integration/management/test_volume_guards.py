@@ -201,3 +201,31 @@ async def test_hosts_cannot_change_while_the_catalog_is_missing(site: Site) -> N
     with pytest.raises(UserError, match="the catalog of this site is missing"):
         await site.run("host add", name=f"{HOST}-other")
     assert [rule.initiator for rule in site.array.config.access] == [HOST]
+
+
+async def test_offline_volume_lends_its_wwid_to_no_other(site: Site) -> None:
+    file, copy = site.state / "db.img", site.state / "copy.img"
+    wwid = site.array.units[1].identity.linux_wwid
+    await site.stop()
+    shutil.copy2(file, copy)
+    shutil.copyfile(file, plain := site.state / "plain.img")
+    file.rename(site.state / "unmounted")
+    await site.restart()
+    with pytest.raises(UserError, match=r"copy\.img has the same volume ID as volume db; if it is a copy: "):
+        await site.run("volume add", name="copy", size="1M", file=str(copy), dry_run=True)
+    with pytest.raises(UserError, match="belongs to volume db"):
+        await site.run("volume add", name="copy", size="1M", file=str(plain), wwid=wwid)
+    site.text += f'[[volumes]]\nname = "copy"\nlun = 2\nldev = 9\nfile = "{copy}"\n'
+    with pytest.raises(UserError, match="same volume ID as volume db"):
+        await site.run("reload")
+
+
+async def test_copy_of_another_volume_cannot_be_accepted(site: Site) -> None:
+    await site.stop()
+    (site.state / "db.img").unlink()
+    shutil.copy2(site.state / "old.img", site.state / "db.img")
+    await site.restart()
+    with pytest.raises(UserError, match="same volume ID as volume old"):
+        await site.run("volume accept", name="db", force=True)
+    await site.restart()
+    assert list(site.array.volumes) == ["old"]
