@@ -3,14 +3,16 @@
 import os
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.management.plan import SpaceNeed
 from storage_model.options.sizes import format_bytes
-from target.volumes.store_access import access_store
+from target.array.array import Array
+from target.volumes.block_device import is_block_device
+from target.volumes.store_access import StoreUnresponsive, access_store
 
 
 class SpaceLedger:
@@ -34,6 +36,30 @@ class SpaceLedger:
                 )
             self._reserved_bytes[device] += need.size_bytes
             until.callback(self._reserved_bytes.subtract, {device: need.size_bytes})
+
+
+async def list_store_needs(array: Array, path: Path, size_bytes: int) -> tuple[SpaceNeed, ...]:
+    """Return the need of a store that is to hold ``size_bytes`` of data. Raises UserError or OSError.
+
+    It includes the reserve of a file system that has snapshots, because they are lost without it.
+    """
+    if await access_store(path, partial(is_block_device, path)):
+        return ()
+    if (needed_bytes := size_bytes - await measure_allocation(path)) <= 0:
+        return ()
+    device, _ = await access_store(path, partial(_measure, path))
+    if files := next((each for each in array.volumes.list_side_files().values() if each.device == device), None):
+        needed_bytes += (await files.measure_reserve())[1]
+    return (SpaceNeed(array.config.site_name, str(path), needed_bytes),)
+
+
+async def measure_allocation(path: Path | None) -> int:
+    """Return the bytes that a file occupies, or 0 if that is unknown, as for a block device."""
+    with suppress(OSError, StoreUnresponsive):
+        if path is not None:
+            status = await access_store(path, path.stat)
+            return min(status.st_size, status.st_blocks * 512)
+    return 0
 
 
 def _measure(path: Path) -> tuple[int, int]:

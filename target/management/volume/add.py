@@ -16,7 +16,7 @@ from storage_model.formats import Message
 from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
 from storage_model.management.command import Request
-from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeAtSite, VolumeResult
 from storage_model.options.sizes import format_exact_size, parse_size
 from storage_model.pair.states import PairRole, PairState
@@ -27,12 +27,14 @@ from target.management.catalog.change import CatalogChange, Unfinished, changing
 from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import probe_file_data
 from target.management.context import PROGRESS_SECONDS, Context, handles, require_trusted_link, step
+from target.management.space import list_store_needs, measure_allocation
 from target.management.volume.facts import (
     InspectedSite,
     VolumeFacts,
     VolumeRequest,
     inspect_sites,
     list_replicas,
+    measure_data,
     open_volume,
     probe_data,
     summarize_volume,
@@ -53,11 +55,19 @@ class _StoreRequest(Request, frozen=True):
     file: str | None = None
 
 
+class _FillRequest(Request, frozen=True):
+    """The store ``path``, which is to hold ``size_bytes`` of data."""
+
+    path: str
+    size_bytes: int
+
+
 class _NewStore(Message, frozen=True):
     """The file or device that a site would use for a volume that it does not have."""
 
     path: str
     has_data: bool
+    allocated_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,14 +172,26 @@ async def choose_store(context: Context, request: _StoreRequest) -> _NewStore:
     path = await open_volume(context, request.name).choose_file(
         request.settings, request.file, is_trusted=context.is_local
     )
-    return _NewStore(str(path), await probe_file_data(path, request.settings.block))
+    return _NewStore(str(path), await probe_file_data(path, request.settings.block), await measure_allocation(path))
+
+
+@step("volume.plan-space", is_read_only=True)
+async def plan_space(context: Context, request: _FillRequest) -> Plan:
+    if not context.is_local:
+        require_trusted_link(context.array)  # the answer reveals files
+    return Plan(space=await list_store_needs(context.array, Path(request.path), request.size_bytes))
 
 
 def _plan_store(site: InspectedSite, store: _NewStore, settings: VolumeSettings) -> Plan:
     where, size = site.facts.name, format_exact_size(settings.size_bytes)
-    space = () if settings.is_thin or store.has_data else (SpaceNeed(where, store.path, settings.size_bytes),)
     source = f"with the data in {store.path}" if store.has_data else f"in {store.path}"
-    return Plan((f"add a volume of {size} as LUN {settings.lun} at {where}, {source}",), space=space)
+    return Plan((f"add a volume of {size} as LUN {settings.lun} at {where}, {source}",))
+
+
+async def _plan_filling(site: InspectedSite, path: str, settings: VolumeSettings, data_bytes: int) -> Plan:
+    """Return the space that the store ``path`` needs if the volume has ``data_bytes`` of data."""
+    size_bytes = data_bytes if settings.is_thin else settings.size_bytes
+    return await site.site.run(plan_space, _FillRequest(path, size_bytes)) if size_bytes else Plan()
 
 
 def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str, requested: int | None) -> int:
@@ -223,7 +245,8 @@ async def _add_local(context: Context, request: VolumeAddRequest, settings: Volu
             )
             store = await context.run(choose_store, _StoreRequest(volume.name, settings, request.file))
             exposure = _plan_inherited_hosts(change, volume.name, [here], here)
-            await context.present(_plan_store(here, store, settings) + exposure)
+            space = await _plan_filling(here, store.path, settings, 0)
+            await context.present(_plan_store(here, store, settings) + space + exposure)
             with context.job.protected():
                 await volume.create(settings, Path(store.path), is_hidden=request.wwid is not None)
         with context.job.protected():
@@ -278,6 +301,12 @@ async def plan_addition(
     if wwid is not None and sites[0] not in with_data:  # the source gives the pair its WWID
         with_data.append(sites[0])
     source = _choose_source(context, sites, with_data, name, settings)
+    imported = stores.get(source.facts.serial)
+    data_bytes = imported.allocated_bytes if imported else await source.site.run(measure_data, VolumeRequest(name))
+    for site in sites:
+        path = stores[site.facts.serial].path if site.facts.volume is None else site.facts.volume.location
+        if os.path.isabs(path):  # not memory or a URL
+            plan += await _plan_filling(site, path, settings, data_bytes)
     creation = Creation(
         source.facts.serial,
         after_epoch=max(site.facts.epoch for site in sites),

@@ -17,6 +17,7 @@ from target.configuration.volumes import Pending, check_name
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, Site, handles, step
 from target.management.portals import list_portals
+from target.management.space import measure_allocation
 from target.replication.resync.data_scan import has_data
 
 
@@ -162,6 +163,13 @@ async def probe_data(context: Context, request: VolumeRequest) -> bool:
     volume = context.array.volumes[request.name]
     await volume.check_responds()
     return await has_data(volume.store)
+
+
+@step("volume.measure-data", is_read_only=True)
+async def measure_data(context: Context, request: VolumeRequest) -> int:
+    """Return the bytes that a thin copy of the volume or pair needs, or 0 if that is unknown."""
+    name = next((pair.volume for pair in context.reloader.config.pairs if pair.name == request.name), request.name)
+    return await measure_allocation(open_volume(context, name).path)
 
 
 async def inspect_sites(sites: Iterable[Site], name: str) -> list[InspectedSite]:

@@ -11,7 +11,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.health.facts import name_volume
 from storage_model.management.command import Request
-from storage_model.management.plan import Plan, SpaceNeed
+from storage_model.management.plan import Plan
 from storage_model.management.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
 from storage_model.options.sizes import format_bytes, format_exact_size, parse_size
 from storage_model.pair.states import PairState
@@ -20,6 +20,7 @@ from target.configuration.pair_parameters import check_sizes
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import PROGRESS_SECONDS, Context, Site, handles, step
+from target.management.space import list_store_needs
 from target.management.volume.facts import open_volume
 from target.replication.control.control import PairControl
 from target.replication.control.growth import RETRY_SECONDS
@@ -203,8 +204,7 @@ async def plan_growth(context: Context, request: _SizeRequest) -> Plan:
     if volume.path is None or not facts.is_extendable:
         return plan
     await volume.check_file_size(size_bytes)
-    needed_bytes = 0 if config.thin else max(0, size_bytes - facts.backing_bytes)
-    return plan + Plan(space=(SpaceNeed(context.site, facts.location, needed_bytes),) if needed_bytes else ())
+    return plan + Plan(space=await list_store_needs(array, volume.path, 0 if config.thin else size_bytes))
 
 
 def _find_peer_size(control: PairControl) -> int:

@@ -32,6 +32,7 @@ from target.configuration.volumes import VolumeConfig
 from target.management.catalog.volume_drop_in import probe_file_data
 from target.management.context import PROGRESS_SECONDS, Context, Site, handles, require_trusted_link, step
 from target.management.snapshots import list_abort_losses
+from target.management.space import list_store_needs
 from target.management.volume.accept import (
     adopt_store,
     find_path,
@@ -39,6 +40,7 @@ from target.management.volume.accept import (
     list_snapshot_losses,
     renew_wwid,
 )
+from target.management.volume.facts import VolumeRequest, measure_data
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
     check_settled,
@@ -218,7 +220,8 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
         has_own_data = await _is_in_use(path, volume, size_bytes)
         volume_id = await access_store(path, partial(read_volume_id, path)) or ""
         await array.storage.served_files.check_not_copy(path, volume_id, volume.name, config.volumes)
-        space.append(SpaceNeed(site, str(path), await _estimate_space(path, volume, old, size_bytes)))
+        data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.thin else size_bytes
+        space += await list_store_needs(array, path, data_bytes)
         losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
     if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:
         losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
@@ -309,19 +312,6 @@ async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
         return await probe_file_data(path, volume.block_length)
     except (OSError, VolumeError) as error:
         raise UserError(f"--file {path} cannot be read: {error}", fix="choose another file") from None
-
-
-async def _estimate_space(path: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> int:
-    """Return the bytes that the copy allocates for ``path``, or 0 for a thin volume whose old file cannot tell."""
-    if await access_store(path, partial(is_block_device, path)):
-        return 0
-    needed_bytes = 0 if volume.thin else size_bytes
-    with suppress(OSError, StoreUnresponsive):
-        if old is not None and volume.thin:
-            needed_bytes = min(size_bytes, (await access_store(old, old.stat)).st_blocks * 512)
-    with suppress(OSError):
-        needed_bytes -= (await access_store(path, path.stat)).st_blocks * 512
-    return max(0, needed_bytes)
 
 
 # Execution

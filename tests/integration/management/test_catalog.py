@@ -1,5 +1,6 @@
 """The catalog at two sites: backups, a lost site, and changes of a volume's mode, with real arrays."""
 
+import os
 import shutil
 from collections.abc import AsyncIterator
 from functools import partial
@@ -236,3 +237,20 @@ async def test_file_of_a_former_p_vol_does_not_share_the_wwid_that_the_survivor_
     await wait_until(is_removed, within=TIMEOUT_SECONDS)
     old = await berlin.manage("volume add", name="old", size="1MiB", file=str(berlin.state / "mail.img"))
     assert (await describe(paris, "wwid"))["mail"] == (wwid,) != (old["wwid"],)
+
+
+async def test_plans_include_the_space_for_the_copy_of_a_thin_volume(sites: ManagedSites) -> None:
+    berlin, paris, image = sites.berlin, sites.paris, sites.directory / "mail.img"
+    image.write_bytes(b"m" * (2 << 20))
+    os.truncate(image, 8 << 20)
+
+    async def list_needs(command: str, /, **arguments: str) -> list[tuple[str, int]]:
+        plan = await berlin.manage(command, name="mail", dry_run=True, **arguments)
+        return [(each["site"], each["size_bytes"] >> 20) for each in plan["space"]]
+
+    assert await list_needs("volume add", size="8MiB", file=str(image), **SHOP) == [("paris", 2)]
+    await berlin.manage("volume add", name="mail", size="8MiB", file=str(image))
+    assert await list_needs("volume set", **SHOP) == [("paris", 2)]
+    await berlin.manage("volume set", name="mail", **SHOP)
+    (paris.state / "mail.img").unlink()
+    assert await list_needs("volume replace", site="paris") == [("paris", 2)]

@@ -1,6 +1,7 @@
 """Failures and races in ``volume add``, ``remove`` and ``grow``, on one array that runs in the test's process."""
 
 import asyncio
+import os
 import shutil
 import tomllib
 from collections.abc import AsyncIterator, Mapping
@@ -19,8 +20,10 @@ from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document
 from target.configuration.drop_ins import merge_drop_ins
 from target.configuration.schema import Document
+from target.management import space
 from target.management.service import ManagementService
 from target.management.table import COMMANDS
+from target.snapshots.file_store import SideFileDirectory
 from target.state.drop_in_store import DropInStore
 from target.volumes.file_volume import FileVolume
 
@@ -229,3 +232,21 @@ async def test_copy_of_another_volume_cannot_be_accepted(site: Site) -> None:
         await site.run("volume accept", name="db", force=True)
     await site.restart()
     assert list(site.array.volumes) == ["old"]
+
+
+async def test_full_provisioning_needs_space_for_holes_and_leaves_the_reserve_of_snapshots(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (sparse := site.state / "sparse.img").write_bytes(b"x" * MIB)
+    os.truncate(sparse, 9 * MIB)
+    await site.run("volume add", name="full", size="1M", full=True)
+    device = site.state.stat().st_dev
+    monkeypatch.setattr(space, "_measure", lambda path: (device, 7 * MIB))
+    with pytest.raises(UserError, match=r"needs 8\.0 MiB"):
+        await site.run("volume add", name="new", size="9M", file=str(sparse), full=True)
+    monkeypatch.setattr(SideFileDirectory, "_measure", lambda self: (7 * MIB, 2 * MIB))
+    await site.run("snapshot create", name="db", snapshot="nightly")
+    with pytest.raises(UserError, match=r"needs 8\.0 MiB"):
+        await site.run("volume add", name="new", size="6M", full=True)
+    with pytest.raises(UserError, match=r"needs 8\.0 MiB"):
+        await site.run("volume grow", name="full", size="7M")
