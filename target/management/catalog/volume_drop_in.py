@@ -16,6 +16,7 @@ from storage_model.management.catalog import Mode, VolumeSettings
 from storage_model.management.catalog_version import Change
 from storage_model.options.sizes import format_exact_size
 from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.reservations.persistent import PersistentReservation
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from target.array.array import Array
 from target.array.backends import BackingStore
@@ -171,6 +172,13 @@ class VolumeDropIn:
             if is_new:
                 await _delete_file(path)
             raise
+
+    async def drop_registrations(self, dead_hosts: Collection[str]) -> None:
+        """Durably clear the reservation state of the unpaired volume, unless other hosts have a part in it."""
+        aptpl = self._array.units[self.require().lun].aptpl
+        async with aptpl.lock:
+            self.check_unreserved(dead_hosts)
+            await aptpl.apply(PersistentReservation())
 
     async def attach_pair(self, settings: VolumeSettings, origin: Change, *, should_hide: bool) -> None:
         """Make the existing volume a replica. With ``should_hide``, it is pending until the pair has been created."""

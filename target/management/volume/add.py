@@ -32,7 +32,9 @@ from target.management.volume.facts import (
     InspectedSite,
     VolumeFacts,
     VolumeRequest,
+    describe_lost_registration,
     inspect_sites,
+    list_dead_hosts,
     list_replicas,
     measure_data,
     open_volume,
@@ -62,6 +64,11 @@ class _FillRequest(Request, frozen=True):
     size_bytes: int
 
 
+class _DeadHostsRequest(Request, frozen=True):
+    name: str
+    hosts: tuple[str, ...]
+
+
 class _NewStore(Message, frozen=True):
     """The file or device that a site would use for a volume that it does not have."""
 
@@ -78,6 +85,8 @@ class Addition:
     plan: Plan
     own_file: Path | None
     wwid: str | None
+    dead_hosts: tuple[str, ...]
+    """The hosts whose registrations the local volumes lose, because a pair cannot inherit them."""
 
 
 @handles(VOLUME_ADD)
@@ -287,7 +296,8 @@ async def plan_addition(
     )
     files = (None, None) if request is None else (request.file, request.peer_file)
     plan, stores, with_data = Plan(), dict[str, _NewStore](), list[InspectedSite]()
-    replaced = _find_replaced(replicas)
+    replaced, dead_hosts = _find_replaced(replicas), list_dead_hosts(sites, name, replicas)
+    plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
     for site, file in zip(sites, files, strict=True):
         if (volume := site.facts.volume) is None:
             store = stores[site.facts.serial] = await site.site.run(choose_store, _StoreRequest(name, settings, file))
@@ -319,7 +329,7 @@ async def plan_addition(
     plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
     if known is None:
         plan += _plan_inherited_hosts(change, name, sites, source)
-    return Addition(entry, plan, Path(stores[here].path) if own_file and here in stores else None, wwid)
+    return Addition(entry, plan, Path(stores[here].path) if own_file and here in stores else None, wwid, dead_hosts)
 
 
 def _plan_inherited_hosts(
@@ -353,7 +363,7 @@ def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings
         raise UserError(problem, fix=f"if its data is not needed, first run pairctl volume remove {name} there")
     if volume.pending is Pending.REMOVE:
         raise UserError(f"the removal of {where} was interrupted", fix=f"first run pairctl volume remove {name} there")
-    if volume.reserved_by:
+    if volume.reserved_by and volume.has_pair:
         raise UserError(
             f"{where} is reserved or registered by {', '.join(volume.reserved_by)}", fix="stop the cluster that uses it"
         )
@@ -414,9 +424,17 @@ def check_group_site(site: InspectedSite | None, source: InspectedSite, name: st
         )
 
 
+@step("volume.drop-registrations")
+async def drop_registrations(context: Context, request: _DeadHostsRequest) -> None:
+    if (volume := open_volume(context, request.name)).config is not None:
+        await volume.drop_registrations(request.hosts)
+
+
 async def replicate(change: CatalogChange, name: str, addition: Addition) -> None:
     """Commit ``addition``, and wait until hosts see the volume. If a site refuses it, take it back."""
     entry, volume, is_new = addition.entry, open_volume(change.context, name), name not in change.catalog.volumes
+    for site in change.sites if addition.dead_hosts else ():
+        await site.run(drop_registrations, _DeadHostsRequest(name, addition.dead_hosts))
     with change.context.job.protected():
         if addition.own_file is not None:  # paths stay out of the catalog, so the reconciler adopts this store
             await volume.create(entry.settings, addition.own_file, is_hidden=True)

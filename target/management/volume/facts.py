@@ -1,13 +1,15 @@
 """The state of a volume at each site, from which the volume commands compute their plans, and ``volume list``. [IO]"""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import asdict
 
+from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.management.catalog import Mode, VolumeSettings
 from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind
 from storage_model.management.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.replica_state import DataState
@@ -179,6 +181,23 @@ async def inspect_sites(sites: Iterable[Site], name: str) -> list[InspectedSite]
 def list_replicas(sites: Iterable[InspectedSite]) -> list[tuple[InspectedSite, VolumeFacts]]:
     """Return the sites that have the volume, each with its state there."""
     return [(each, each.facts.volume) for each in sites if each.facts.volume is not None]
+
+
+def list_dead_hosts(
+    sites: Sequence[InspectedSite], name: str, replicas: Iterable[tuple[InspectedSite, VolumeFacts]]
+) -> tuple[str, ...]:
+    """Return the hosts that are registered with the volume or reserve it. Raises UserError if one is logged in."""
+    hosts = sorted({host for _, volume in replicas for host in volume.reserved_by})
+    if live := [host for host in hosts if any(host in site.facts.logged_in for site in sites)]:
+        raise UserError(
+            f"volume {name} is reserved or registered by {', '.join(live)}",
+            fix="stop the cluster that uses it, or log that host out",
+        )
+    return tuple(hosts)
+
+
+def describe_lost_registration(name: str, host: str) -> Loss:
+    return Loss(LossKind.HOST_DISK, f"{host}, which is not logged in, loses its registration or reservation on {name}")
 
 
 @handles(VOLUME_LIST)

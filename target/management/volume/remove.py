@@ -3,7 +3,7 @@
 ``volume set`` keeps the volume. For another mode or group, it then replicates the volume again onto the same stores.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -28,7 +28,15 @@ from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, handles, step
 from target.management.volume import add
-from target.management.volume.facts import InspectedSite, VolumeFacts, inspect_sites, list_replicas, open_volume
+from target.management.volume.facts import (
+    InspectedSite,
+    VolumeFacts,
+    describe_lost_registration,
+    inspect_sites,
+    list_dead_hosts,
+    list_replicas,
+    open_volume,
+)
 
 
 class _RemovalRequest(Request, frozen=True):
@@ -49,11 +57,11 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         if not (replicas or entry or sites[0].facts.was_removed):
             guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
             raise UserError(f"there is no volume {name} at {context.site}{guess or '; see pairctl volume list'}")
-        plan, dead_hosts = Plan(), _list_dead_hosts(sites, name, replicas)
+        plan, dead_hosts = Plan(), list_dead_hosts(sites, name, replicas)
         for site, each in replicas:
             _check_managed(site, each, name, should_erase=request.erase)
             plan += await _plan_removal(site, each, name, should_erase=request.erase)
-        plan += Plan(losses=tuple(_drop_registration(name, host) for host in dead_hosts))
+        plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
         is_replicated = not is_local and bool(replicas or entry)
         await context.present(plan + _plan_absent_peer(change, name) if is_replicated else plan)
         if is_local:
@@ -108,23 +116,6 @@ async def check_removal(context: Context, request: _RemovalRequest) -> None:
     if context.array.volumes[volume.name].backend.regular_file is None:
         raise UserError(f"--erase deletes only regular files, and volume {volume.name} has none", fix="omit the option")
     await context.array.volumes[request.name].check_responds()
-
-
-def _list_dead_hosts(
-    sites: Sequence[InspectedSite], name: str, replicas: Iterable[tuple[InspectedSite, VolumeFacts]]
-) -> tuple[str, ...]:
-    """Return the hosts that are registered with the volume or reserve it. Raises UserError if one is logged in."""
-    hosts = sorted({host for _, volume in replicas for host in volume.reserved_by})
-    if live := [host for host in hosts if any(host in site.facts.logged_in for site in sites)]:
-        raise UserError(
-            f"volume {name} is reserved or registered by {', '.join(live)}",
-            fix="stop the cluster that uses it, or log that host out",
-        )
-    return tuple(hosts)
-
-
-def _drop_registration(name: str, host: str) -> Loss:
-    return Loss(LossKind.HOST_DISK, f"{host}, which is not logged in, loses its registration or reservation on {name}")
 
 
 def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
@@ -226,10 +217,10 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
     replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
     (here, own), *others = replicas
     _check_source(here, own, name)
-    dead_hosts = _list_dead_hosts(sites, name, replicas)
+    dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (
         Loss(LossKind.REDUNDANCY, f"volume {name} exists only at {here.facts.name}"),
-        *(_drop_registration(name, host) for host in dead_hosts),
+        *(describe_lost_registration(name, host) for host in dead_hosts),
     )
     plan = Plan((f"make volume {name} a local volume at {here.facts.name}",), losses)
     for site, volume in others:
@@ -255,7 +246,7 @@ async def _replicate_again(
     _check_managed(target, s_vol, name)
     add.check_names(context, name, settings)
     add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
-    dead_hosts = _list_dead_hosts(sites, name, replicas)
+    dead_hosts = list_dead_hosts(sites, name, replicas)
     copy = f"the replica of {name} at {target.facts.name}"
     losses = (
         Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
@@ -265,7 +256,7 @@ async def _replicate_again(
             for site, volume in replicas
             for each in (volume.group_snapshots if settings.group != volume.settings.group else ())
         ),
-        *(_drop_registration(name, host) for host in dead_hosts),
+        *(describe_lost_registration(name, host) for host in dead_hosts),
     )
     await context.present(Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses))
     kept_at = source.facts.serial, target.facts.serial

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
@@ -254,3 +255,18 @@ async def test_plans_include_the_space_for_the_copy_of_a_thin_volume(sites: Mana
     await berlin.manage("volume set", name="mail", **SHOP)
     (paris.state / "mail.img").unlink()
     assert await list_needs("volume replace", site="paris") == [("paris", 2)]
+
+
+async def test_local_volume_is_replicated_only_without_live_registrants_and_with_force(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    lun = (await paris.manage("volume add", name="mail", size="1MiB"))["lun"]
+    await paris.manage("host add", name=HOST, volumes=["mail"], chap=False)
+    session = await IscsiSession.connect(*paris.address, paris.iqn, HOST)
+    register, key = bytes.fromhex("5f 06 00 0000 00000018 00"), (7).to_bytes(16) + bytes.fromhex("00000000 01000000")
+    assert (await execute_with_ua_retry(session, lun, register, key, 0, TIMEOUT_SECONDS)).status == 0
+    with pytest.raises(UserError, match=f"reserved or registered by {HOST}"):
+        await berlin.manage("volume set", name="mail", force=True, **SHOP)
+    await session.logout()
+    with pytest.raises(UserError, match=f"{HOST}, which is not logged in, loses its registration"):
+        await berlin.manage("volume set", name="mail", **SHOP)
+    assert (await berlin.manage("volume set", name="mail", force=True, **SHOP))["is_protected"]
