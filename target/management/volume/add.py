@@ -21,6 +21,7 @@ from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, Volum
 from storage_model.options.sizes import format_exact_size, parse_size
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
+from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.configuration.lun_history import first_free
 from target.configuration.volumes import MAX_LUN, Pending, check_name
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
@@ -212,7 +213,9 @@ def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str
         raise UserError(f"--lun {requested} belongs to {taken[requested]}", fix="omit the option")
     own = [volume.settings.lun for _, volume in list_replicas(sites)] if requested is None else [requested]
     avoided = {*taken, *(lun for site in sites for lun in site.facts.avoided_luns)}
-    return next((lun for lun in own if lun not in taken), first_free(avoided, 0, 0))
+    unknown = first_free(avoided.union(*(site.facts.known_luns for site in sites)), 0, 0)
+    new = unknown if unknown <= HIGHEST_EXPORT_LUN else first_free(avoided, 0, 0)  # Windows scans no higher LUN
+    return next((lun for lun in own if lun not in taken), new)
 
 
 def check_names(context: Context, name: str, settings: VolumeSettings) -> None:

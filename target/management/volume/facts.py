@@ -69,6 +69,8 @@ class SiteFacts(Message, frozen=True):
     volumes_by_lun: dict[int, str]
     avoided_luns: tuple[int, ...]
     """The LUNs of exports and of recently removed volumes."""
+    known_luns: tuple[int, ...]
+    """The LUNs at which hosts may still have a disk, such as an export that has ended."""
     volumes_by_wwid: dict[str, str]
     logged_in: tuple[str, ...]
 
@@ -152,6 +154,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
         was_removed=any(record.name == volume.name for record in history),
         volumes_by_lun={each.lun: each.name for each in config.volumes},
         avoided_luns=(*(record.lun for record in history), *array.volumes.exports.list_luns()),
+        known_luns=tuple(array.server.lun_identities.list_known_luns()),
         volumes_by_wwid={
             array.units[each.lun].identity.linux_wwid: each.name for each in config.volumes if each.lun in array.units
         },

@@ -41,10 +41,10 @@ class LunIdentities:
         """Return the WWIDs that the nexus has seen, by LUN. The mapping is empty for an unknown nexus."""
         return self._active.get(nexus) or self._lost.get(nexus, {})
 
-    def list_known_luns(self, initiator_name: str) -> set[int]:
-        """Return the LUNs at which an initiator may still have a disk, because it has not logged out since."""
+    def list_known_luns(self, initiator_name: str | None = None) -> set[int]:
+        """Return the LUNs at which an initiator, or any, may still have a disk, because it has not logged out since."""
         records = (*self._active.items(), *self._lost.items())
-        return {lun for nexus, wwids in records if nexus.initiator_name == initiator_name for lun in wwids}
+        return {lun for nexus, wwids in records if initiator_name in (None, nexus.initiator_name) for lun in wwids}
 
     def list_users(self, unit: LogicalUnit) -> list[ITNexus]:
         """Return the logged-in nexuses of hosts that have used or identified the LU under its current WWID."""

@@ -250,3 +250,13 @@ async def test_full_provisioning_needs_space_for_holes_and_leaves_the_reserve_of
         await site.run("volume add", name="new", size="6M", full=True)
     with pytest.raises(UserError, match=r"needs 8\.0 MiB"):
         await site.run("volume grow", name="full", size="7M")
+
+
+async def test_new_volume_avoids_the_lun_of_an_ended_export_that_a_host_remembers(site: Site) -> None:
+    await site.run("snapshot create", name="db", snapshot="nightly")
+    (export,) = (await site.run("snapshot export", name="db", snapshot="nightly", host=HOST))["luns"]
+    server, nexus = site.array.server, ITNexus(HOST, bytes(6))
+    server.nexus_established(nexus)
+    server.lun_identities.record_use(nexus, server.logical_units[export["lun"]])
+    await site.run("snapshot unexport", name="db", snapshot="nightly")
+    assert (await site.run("volume add", name="new", size="1M"))["lun"] == export["lun"] + 1
