@@ -23,6 +23,7 @@ _CONTAINERS = (
     ("VDI", 64, b"\x7f\x10\xda\xbe"),
 )
 """The name of each disk image format, with the offset and the bytes of its signature."""
+_COMPRESSORS = {"gzip": b"\x1f\x8b\x08", "xz": b"\xfd7zXZ\0", "zstd": b"\x28\xb5\x2f\xfd", "lz4": b"\x04\x22\x4d\x18"}
 
 
 def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: bool = True) -> int:
@@ -69,11 +70,19 @@ def check_no_other_writer(path: Path) -> None:
             )
 
 
-def _check_is_raw(descriptor: int, path: Path) -> None:
-    """Raise UserError if a file is a container. One with a volume ID is raw, whatever a host has written to it."""
+def _check_is_raw(descriptor: int, path: Path, *, has_right_size: bool) -> None:
+    """Raise UserError if a file is a container. One with a volume ID and the right size has what a host has written.
+
+    ``cp`` onto a volume's file keeps the ID.
+    """
+    if has_right_size and read_volume_id(path, descriptor) is not None:
+        return
     header = os.pread(descriptor, 128, 0)
+    for name, signature in _COMPRESSORS.items():
+        if header.startswith(signature):
+            raise UserError(f"volume file {path}: it is compressed with {name}", fix="decompress it first")
     for name, offset, signature in _CONTAINERS:
-        if header.startswith(signature, offset) and read_volume_id(path, descriptor) is None:
+        if header.startswith(signature, offset):
             raise UserError(
                 f"volume file {path}: it is a {name} image, and hosts would see the container instead of its data",
                 fix=f"convert it with qemu-img convert -O raw {path} FILE, or serve it with qemu-nbd",
@@ -105,7 +114,7 @@ def lock_and_size(
         raise UserError(f"volume file {path}: in use by another array, or by another volume of this one") from error
     current = os.fstat(descriptor).st_size
     with suppress(OSError):  # hosts get the read error
-        _check_is_raw(descriptor, path)
+        _check_is_raw(descriptor, path, has_right_size=size_bytes in (None, current))
     if current == 0 and create and size_bytes is not None:
         try:
             os.ftruncate(descriptor, size_bytes)

@@ -1,6 +1,7 @@
 """A store that is not the recorded one, or whose side files are unavailable, is left alone until it is accepted."""
 
 import errno
+import gzip
 import os
 import shutil
 from pathlib import Path
@@ -245,3 +246,19 @@ async def test_accept_warns_that_it_gives_up_the_only_current_replica(tmp_path: 
         await a.start()
         with pytest.raises(UserError, match="loses its only current replica"):
             await manage(a.state, "volume accept", name="data")
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [(b"QFI\xfb", "a qcow2 image"), (gzip.compress(OLD), "compressed with gzip")],
+    ids=["qcow2", "gzip"],
+)
+async def test_backup_that_was_copied_onto_the_file_is_not_told_to_grow(
+    tmp_path: Path, data: bytes, cause: str
+) -> None:
+    async with running(tmp_path, FILE + OTHER):
+        pass
+    (tmp_path / "v.img").write_bytes(data)
+    async with running(tmp_path, FILE + OTHER) as array:
+        (problem,) = array.volumes.offline.list_problems()
+        assert cause in problem and "truncate" not in problem
