@@ -218,7 +218,7 @@ def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str
     return next((lun for lun in own if lun not in taken), new)
 
 
-def check_names(context: Context, name: str, settings: VolumeSettings) -> None:
+def check_names(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
     """Raise UserError unless the volume's name and group are unambiguous, and the group has one mode."""
     config, group = context.reloader.config, settings.group
     others = [pair for pair in config.pairs if pair.volume != name]
@@ -226,7 +226,7 @@ def check_names(context: Context, name: str, settings: VolumeSettings) -> None:
         raise UserError(f"another volume has a pair named {name}", fix="choose a different name")
     if group != name and any(pair.group == name for pair in others):
         raise UserError(f"{name} is the name of a group", fix=f"choose a different name, or use --group {name}")
-    is_volume = any(volume.name == group for volume in config.volumes)
+    is_volume = any(group in site.facts.volumes_by_lun.values() for site in sites)
     if group != name and is_volume and not any(pair.group == group == pair.volume for pair in others):
         raise UserError(f"--group {group} is the name of a volume outside that group", fix="choose another group")
     if any(pair.group == group and pair.is_stretched is not (settings.mode is Mode.STRETCHED) for pair in others):
@@ -250,7 +250,7 @@ async def _add_local(context: Context, request: VolumeAddRequest, settings: Volu
         else:
             change = CatalogChange(context, None)
             check_not_in_catalog(change, volume.name)
-            check_names(context, volume.name, settings)
+            check_names(context, [here], volume.name, settings)
             settings = replace(
                 settings,
                 lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
@@ -292,7 +292,7 @@ async def plan_addition(
         if known is None and sum(volume.has_pair for _, volume in replicas) < 2:
             raise UserError(f"only one site has pair {name} in its configuration", fix="see pairctl health")
         return None
-    check_names(context, name, settings)
+    check_names(context, sites, name, settings)
     physical = next((volume.settings.physical for _, volume in replicas), None)
     settings = replace(
         settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical

@@ -244,7 +244,7 @@ async def _replicate_again(
     (source, p_vol), (target, s_vol) = replicas
     _check_source(source, p_vol, name)
     _check_managed(target, s_vol, name)
-    add.check_names(context, name, settings)
+    add.check_names(context, sites, name, settings)
     add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     copy = f"the replica of {name} at {target.facts.name}"

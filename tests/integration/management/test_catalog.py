@@ -270,3 +270,9 @@ async def test_local_volume_is_replicated_only_without_live_registrants_and_with
     with pytest.raises(UserError, match=f"{HOST}, which is not logged in, loses its registration"):
         await berlin.manage("volume set", name="mail", **SHOP)
     assert (await berlin.manage("volume set", name="mail", force=True, **SHOP))["is_protected"]
+
+
+async def test_group_cannot_have_the_name_of_a_local_volume_at_the_peer(sites: ManagedSites) -> None:
+    await sites.paris.manage("volume add", name="mail", size="1MiB")
+    with pytest.raises(UserError, match="--group mail is the name of a volume outside that group"):
+        await sites.berlin.manage("volume add", name="spool", size="1MiB", mode="stretched", group="mail")
