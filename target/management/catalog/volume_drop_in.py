@@ -235,10 +235,11 @@ class VolumeDropIn:
         for each in self._array.snapshots.list_records(volume=self.name):
             if each.kind is SnapshotKind.USER and each.state in (SnapshotState.VALID, SnapshotState.RESTORING):
                 config = self._array.config
+                verb = "delete" if each.export is None else "unexport"
                 raise UserError(
                     f"volume {self.name} has snapshots at {config.site_name}",
-                    fix=f"delete them first, starting with: pairctl snapshot delete {each.scope} {each.name} --force"
-                    f" --site {config.site or config.serial}",
+                    fix=f"delete them first, starting with: pairctl snapshot {verb} {each.scope} {each.name}"
+                    f"{' --force' if each.export is None else ''} --site {config.site or config.serial}",
                 )
 
     def check_unreserved(self, dead_hosts: Collection[str]) -> None:

@@ -260,3 +260,10 @@ async def test_new_volume_avoids_the_lun_of_an_ended_export_that_a_host_remember
     server.lun_identities.record_use(nexus, server.logical_units[export["lun"]])
     await site.run("snapshot unexport", name="db", snapshot="nightly")
     assert (await site.run("volume add", name="new", size="1M"))["lun"] == export["lun"] + 1
+
+
+async def test_removal_does_not_advise_deleting_an_exported_snapshot(site: Site) -> None:
+    await site.run("snapshot create", name="db", snapshot="nightly")
+    await site.run("snapshot export", name="db", snapshot="nightly", host=HOST)
+    with pytest.raises(UserError, match="starting with: pairctl snapshot unexport db nightly --site"):
+        await site.run("volume remove", name="db")
