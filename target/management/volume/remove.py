@@ -248,9 +248,10 @@ async def _replicate_again(
     add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     copy = f"the replica of {name} at {target.facts.name}"
+    duration = "for a moment" if settings.mode is Mode.STRETCHED else "as long as that is the passive one"
     losses = (
         Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
-        *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} for a moment") for host in s_vol.used_by),
+        *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(
             Loss(LossKind.SNAPSHOTS, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
             for site, volume in replicas

@@ -276,3 +276,12 @@ async def test_group_cannot_have_the_name_of_a_local_volume_at_the_peer(sites: M
     await sites.paris.manage("volume add", name="mail", size="1MiB")
     with pytest.raises(UserError, match="--group mail is the name of a volume outside that group"):
         await sites.berlin.manage("volume add", name="spool", size="1MiB", mode="stretched", group="mail")
+
+
+async def test_plan_for_active_passive_says_that_the_hosts_of_the_s_vol_lose_their_paths(sites: ManagedSites) -> None:
+    await sites.berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
+    session = await IscsiSession.connect(*sites.paris.address, sites.paris.iqn, HOST)
+    await execute_with_ua_retry(session, 0, write_cdb(0, 1), DATA, 0, TIMEOUT_SECONDS)
+    with pytest.raises(UserError, match=f"{HOST} loses its paths to the replica of db at paris as long as"):
+        await sites.berlin.manage("volume set", name="db", mode="replicated")
+    await session.logout()
