@@ -74,7 +74,9 @@ class _Trial:
     async def run(self) -> None:
         installation, state = self._installation, self._state
         line = await self._set_up()
-        served_at = await self._list_serving_sites(installation.other)
+        served_at = installation.running_sites
+        if not state.spares_bystander:
+            served_at = await self._list_serving_sites(installation.other)
         db_served_at = await self._list_serving_sites(installation.db)
         await self._place_host()
         async with self._writing_to_bystander():

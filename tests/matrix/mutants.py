@@ -69,6 +69,13 @@ MUTANTS = [
         "snapshot-delete-oldest/store-hung/stretched/berlin",
     ),
     Mutant(
+        "event-loop-waits-for-a-disk",
+        "target/volumes/store_access.py",
+        "    running = _calls.copy()",
+        "    os.path.exists(path)\n    running = _calls.copy()",
+        "volume-grow/store-hung/stretched/berlin",
+    ),
+    Mutant(
         "option-is-ignored",
         "target/management/volume/remove.py",
         "request.name if request.group is None else request.group",

@@ -39,6 +39,8 @@ class State:
     is_host_fenced = False
     stops_peer = False
     """True if the peer fails during or after the command."""
+    spares_bystander = False
+    """True if both sites must serve the bystander. Otherwise, those that serve it before the command must."""
 
     def __init__(self, installation: Installation) -> None:
         self.installation = installation
@@ -261,6 +263,7 @@ class StoreHung(State):
     """The file is on a FUSE mount whose server does not respond, like a dead NFS server."""
 
     name = "store-hung"
+    spares_bystander = True  # the health monitor reaches the mount before any command does
     is_db_usable = False
     _server: ChildProcess
 
