@@ -22,15 +22,19 @@ from storage_model.management.volumes import (
     VolumeSetRequest,
 )
 from storage_model.pair.states import PairRole
+from storage_model.snapshot import SnapshotKind
 from target.configuration.volumes import Pending, check_name
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, handles, step
+from target.management.snapshots import list_space_needs
+from target.management.space import measure_allocation
 from target.management.volume import add
 from target.management.volume.facts import (
     InspectedSite,
     VolumeFacts,
+    VolumeRequest,
     describe_lost_registration,
     inspect_sites,
     list_dead_hosts,
@@ -231,6 +235,21 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
     await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts))
 
 
+@step("volume.plan-overwriting", is_read_only=True)
+async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
+    """Return the space in which the volume's snapshots preserve its data while a copy overwrites all of it."""
+    volume, records = (
+        context.array.volumes.require(request.name),
+        context.array.snapshots.list_records(volume=request.name),
+    )
+    if not any(each.is_usable and each.kind is SnapshotKind.USER for each in records):
+        return Plan()
+    await volume.check_responds()
+    file = volume.backend.regular_file
+    data_bytes = volume.size_bytes if file is None else await measure_allocation(file)
+    return Plan(space=await list_space_needs(context, {volume.name: data_bytes}))
+
+
 async def _replicate_again(
     change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
 ) -> None:
@@ -259,7 +278,8 @@ async def _replicate_again(
         ),
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
-    await context.present(Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses))
+    plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses)
+    await context.present(plan + await target.site.run(plan_overwriting, VolumeRequest(name)))
     kept_at = source.facts.serial, target.facts.serial
     try:
         await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial))

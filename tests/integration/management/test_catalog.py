@@ -285,3 +285,12 @@ async def test_plan_for_active_passive_says_that_the_hosts_of_the_s_vol_lose_the
     with pytest.raises(UserError, match=f"{HOST} loses its paths to the replica of db at paris as long as"):
         await sites.berlin.manage("volume set", name="db", mode="replicated")
     await session.logout()
+
+
+async def test_new_copy_needs_space_for_the_snapshots_of_the_s_vol(sites: ManagedSites) -> None:
+    regroup = partial(sites.berlin.manage, "volume set", name="db", group="other", dry_run=True)
+    await sites.berlin.manage("snapshot create", name="db", snapshot="nightly")
+    assert not (await regroup())["space"]
+    await sites.paris.manage("snapshot create", name="db", snapshot="nightly")
+    (need,) = (await regroup())["space"]
+    assert (need["site"], Path(need["path"]).name) == ("paris", "db.img.snapshots")
