@@ -56,8 +56,10 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
     elif volume.peer_size_bytes not in (None, volume.size_bytes) and view.status and view.status.role != PairRole.SMPL:
         sizes = volume.size_bytes, volume.peer_size_bytes or 0
         text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
-        fix = Fix("To complete the growth", f"pairctl volume grow {volume.name} {format_exact_size(max(sizes))}")
-        yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", "", fix)
+        condition = f"To complete the growth, once {view.site if sizes[0] < sizes[1] else view.peer} has the space"
+        fix = Fix(condition, f"pairctl volume grow {volume.name} {format_exact_size(max(sizes))}")
+        detail = volume.mismatch and "replication waits for that (see volumes.md#grow-a-volume)"
+        yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", detail, fix)
     elif volume.mismatch:
         detail = "they cannot be mirrored until both arrays are configured with the same value"
         yield view.report(Kind.SETTINGS_DIFFER, f"the volumes do not match: {volume.mismatch}", detail)

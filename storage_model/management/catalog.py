@@ -134,7 +134,10 @@ class Catalog(Stored, frozen=True):
 
     volumes: dict[str, VolumeEntry] = field(default_factory=dict)
     sizes: dict[str, Unsigned] = field(default_factory=dict)
-    """The sizes in bytes to which commands have enlarged hand-written pairs, by pair name."""
+    """The sizes in bytes to which commands have enlarged pairs, by pair name.
+
+    They are not part of ``volumes``, so that a growth at one site cannot override a removal at the other.
+    """
     kept: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The sites that have kept a formerly replicated volume. After a restore from a backup, they keep it again."""
     hosts: dict[str, Host] = field(default_factory=dict)
@@ -154,18 +157,17 @@ class Catalog(Stored, frozen=True):
 
     def find_size(self, pair: str) -> int:
         """Return the size in bytes that the volumes of ``pair`` should have at least, or 0."""
-        return self.volumes[pair].settings.size_bytes if pair in self.volumes else self.sizes.get(pair, 0)
+        return self.sizes.get(pair, self.volumes[pair].settings.size_bytes if pair in self.volumes else 0)
 
     def with_volume(self, name: str, entry: VolumeEntry) -> "Catalog":
         kept, removal = _omit(self.kept, name), entry.removal
         if removal is not None and removal.alone_at in removal.kept_at:  # the peer's own removal may replace this one
             kept[name] = (removal.alone_at,)
-        return replace(self, volumes=self.volumes | {name: entry}, sizes=_omit(self.sizes, name), kept=kept)
+        sizes = self.sizes if name in self.volumes else _omit(self.sizes, name)
+        return replace(self, volumes=self.volumes | {name: entry}, sizes=sizes, kept=kept)
 
     def with_size(self, pair: str, size_bytes: int) -> "Catalog":
-        if (entry := self.volumes.get(pair)) is None:
-            return replace(self, sizes=self.sizes | {pair: size_bytes})
-        return self.with_volume(pair, replace(entry, settings=replace(entry.settings, size_bytes=size_bytes)))
+        return replace(self, sizes=self.sizes | {pair: size_bytes})
 
     def with_hosts(self, hosts: Mapping[str, Host | None]) -> "Catalog":
         """Add or replace ``hosts``, and remove those that are None."""
@@ -182,7 +184,9 @@ class Catalog(Stored, frozen=True):
             hosts[key] = replace(host, mappings=host.mappings - mapped | kept)
         served_at = tuple(site for site in sites if site != removal.hidden_at)
         kept_at = self.kept | ({name: served_at} if served_at else {})
-        return replace(self, volumes=_omit(self.volumes, name), kept=kept_at, hosts=hosts)
+        return replace(
+            self, volumes=_omit(self.volumes, name), sizes=_omit(self.sizes, name), kept=kept_at, hosts=hosts
+        )
 
     def without_local_volume(self, site: str, name: str) -> "Catalog":
         """Forget a local volume of ``site``, so that a later volume with its name does not inherit its hosts."""

@@ -14,7 +14,7 @@ the fact's change, that fact has been deleted. This gives three guarantees:
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
 
-Commands add and grow volumes only while both arrays are connected and locked. The rules that span volumes, such as
+Commands add volumes only while both arrays are connected and locked. The rules that span volumes, such as
 unique LUNs, therefore never depend on a merge.
 """
 

@@ -83,6 +83,8 @@ class VolumeGrowResult(Message, frozen=True):
     size_bytes: int
     is_changed: bool
     wwid: str
+    absent_site: str | None = None
+    """The site that was not connected, and follows when it is."""
 
 
 class VolumeRemoveRequest(Request, frozen=True):

@@ -236,6 +236,8 @@ class PairRecord(Stored, frozen=True):
     """True from a forced takeover until the local replica equals its resync image. It serves no host until then."""
     pending_restore: PendingRestore | None = None
     """Set at the P-VOL from the start of an operator's restore of a snapshot until the resync starts."""
+    grown_bytes: Annotated[int, Meta(ge=0, le=MAX_PAIRED_BYTES)] = 0
+    """The size to which one array has enlarged the suspended pair alone, until an epoch has that size; otherwise 0."""
 
     def validate(self) -> None:
         force_setattr(self, "mismatches", check_extents(self.mismatches))
@@ -263,6 +265,11 @@ class PairRecord(Stored, frozen=True):
     def required_bytes(self) -> int:
         """The size that both volumes must have, or 0 in SMPL. The peer may already serve that of a prepared epoch."""
         return max(self.committed.size_bytes, 0 if self.prepared is None else self.prepared.size_bytes)
+
+    @property
+    def size_bytes(self) -> int:
+        """The capacity that hosts see, even if the creation of the pair is in doubt, or 0 in SMPL."""
+        return self.grown_bytes or self.committed.size_bytes or self.required_bytes
 
     def is_stale(self, serial: str) -> bool:
         """Return True if the replica at the array ``serial`` is known or assumed to lack acknowledged writes."""
@@ -347,6 +354,7 @@ class PairRecord(Stored, frozen=True):
 
 MIRRORED_STATES = (PairState.COPY, PairState.PAIR)
 """The states in which writes to the P-VOL go to both replicas."""
+SUSPENDED_STATES = (PairState.PSUS, PairState.PSUE)
 
 
 def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState, ...], to: PairState) -> PairRecord:
@@ -415,7 +423,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         if value.p_serial != old_p_serial and old_p_serial not in record.disk_failed:
             record = fence_record(record, old_p_serial)
         return replace(record, committed=value, prepared=None)
-    is_unresolved = value.state in (PairState.PSUS, PairState.PSUE) and not value.superseded
+    is_unresolved = value.state in SUSPENDED_STATES and not value.superseded
     stays_unpaired = value.state is record.state is PairState.SMPL
     rolled_back = record.rolled_back if is_unresolved or stays_unpaired else ()
     if value.empty_at:
@@ -428,6 +436,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     ahead = (each for each in record.ahead if stays_suspended and (not value.superseded or each in writers))
     has_lost_writes = record.needs_rewrite or bool(record.disk_failed)
     pending = record.pending_restore if stays_suspended and keeps_p_vol else None
+    stays_larger = value.state in SUSPENDED_STATES and value.size_bytes < record.grown_bytes
     return PairRecord(
         value,
         value.state,
@@ -442,6 +451,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         is_clean=record.is_clean and value.state is PairState.PAIR,
         is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_psue and not value.superseded,
         pending_restore=pending and replace(pending, wwid=""),
+        grown_bytes=record.grown_bytes if stays_larger else 0,
     )
 
 
@@ -473,8 +483,7 @@ def _starts_in_sync(record: PairRecord, value: PairEpoch) -> bool:
     """
     if value.is_restored and value.superseded:
         return record.state is not PairState.SMPL and record.is_complete(value.superseded)
-    suspended = value.state in (PairState.PSUS, PairState.PSUE)
-    return value.state is PairState.PAIR or (suspended and record.was_in_sync)
+    return value.state is PairState.PAIR or (value.state in SUSPENDED_STATES and record.was_in_sync)
 
 
 def next_unused_epoch(record: PairRecord) -> int:

@@ -284,7 +284,7 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
-    base = replace(base, is_restored=False, has_new_wwid=False, is_survivor_stale=False)
+    base = replace(base, is_restored=False, has_new_wwid=False, is_survivor_stale=False, size_bytes=record.size_bytes)
     return replace(
         base, s_vol_writable=False, superseded="", is_repair=request.is_repair, empty_at="", should_rebuild=False
     )

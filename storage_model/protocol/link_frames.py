@@ -84,7 +84,7 @@ class FrameType(IntEnum):
     """
     PAIR_STATUS = 22
     """The sender's view of a pair, sent by both arrays when the link comes up. Payload: the committed epoch, the dirty
-    bitmap, the reservation state and, for a rolled-back receiver, any initiators with a stale LUN mapping.
+    bitmap, the reservation state and, unless they are empty, the ``StatusExtras``.
     ``status_flags``: :class:`PeerStatusFlag`. The statuses of a consistency group are sent as one batch;
     ``statuses_left`` counts down to 0.
     """

@@ -185,7 +185,8 @@ class ServedPair:
         return record
 
     def _load_bitmap(self, record: PairRecord, size_bytes: int) -> DirtyBitmap:
-        bitmap, paired = DirtyBitmap(record.required_bytes or size_bytes), record.state is not PairState.SMPL
+        bitmap = DirtyBitmap(max(record.size_bytes, record.required_bytes) or size_bytes)
+        paired = record.state is not PairState.SMPL
         if not self._bitmap_file.load(bitmap, paired=paired) and paired:
             log.warning("pair %s: dirty bitmap is missing; the next resync copies the whole volume", self.config.name)
         self._bitmap_file.reserve(size_bytes)

@@ -11,6 +11,8 @@ from dataclasses import replace
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
+from storage_model.volume import VolumeError
+from target.array.array import Array
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.features import DATA, LOG, Change
 from tests.simulation.pairctl_operator import PairctlOperator
@@ -21,13 +23,15 @@ _FIRST_LEFTOVER = 1 << 40
 """A write number that no host uses."""
 
 
-async def _edit_files(sites: Sites, edit: Callable[[SimulatedArray], None]) -> None:
+async def _edit_files(
+    sites: Sites, edit: Callable[[SimulatedArray], None], lags: tuple[float, ...] = (0.0, 0.3, 4.0, 4.0)
+) -> None:
     async def edit_and_reload(array: SimulatedArray, delay: float) -> None:
         await asyncio.sleep(delay)
         edit(array)
         await array.reload()
 
-    delays = sites.random.sample((0.0, sites.random.choice((0.0, 0.3, 4.0, 4.0))), 2)
+    delays = sites.random.sample((0.0, sites.random.choice(lags)), 2)
     await asyncio.gather(*map(edit_and_reload, sites.arrays, delays))
 
 
@@ -37,9 +41,32 @@ async def grow_volumes(sites: Sites) -> None:
     def enlarge(array: SimulatedArray) -> None:
         array.disk.leftover = sites.random.choice((0, _FIRST_LEFTOVER + int(array.serial)))
         added = sites.random.choice((REGION_BYTES // 2, 2 * REGION_BYTES, 2 * REGION_BYTES))
-        array.sizes[DATA] += added if sites.features.is_stretched else REGION_BYTES
+        is_uneven = sites.features.is_stretched and not sites.features.grows_alone
+        array.sizes[DATA] += added if is_uneven else REGION_BYTES
 
-    await _edit_files(sites, enlarge)
+    if not sites.features.grows_alone:
+        await _edit_files(sites, enlarge)
+        return
+    size_bytes = sites.arrays[0].sizes[DATA] + REGION_BYTES
+
+    async def grow_alone(array: Array) -> None:
+        if (volume := array.volumes.get(DATA)) is not None and (control := volume.control) is not None:
+            before = control.replica.record.grown_bytes
+            with suppress(VolumeError):
+                await control.growth.grow_alone(size_bytes)
+            sites.journal.outcomes["growth alone"] += control.replica.record.grown_bytes > before
+
+    async def repeat_command() -> None:
+        while True:
+            for array in sites.arrays:
+                array.run_in_array(grow_alone)
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    repeating = asyncio.create_task(repeat_command())
+    try:
+        await _edit_files(sites, enlarge, lags=(4.0, 12.0))
+    finally:
+        repeating.cancel()
 
 
 class Changes:

@@ -63,6 +63,8 @@ class Features:
     has_snapshots: bool = False
     """Whether an operator creates and deletes snapshots."""
     change: Change | None = None
+    grows_alone: bool = False
+    """Whether an array that serves a pair alone enlarges it without the peer, if the change is a growth."""
     # The remaining features apply to active/passive pairs only.
     force: float = 0.0
     split_brain: float = 0.0
@@ -92,6 +94,7 @@ def draw_features(seed: int) -> Features:
     features = replace(features, has_snapshots=keeps_disks and random.random() < 0.2)
     if features.schedule not in (Schedule.TRANSIENT, Schedule.PERSISTENT) or features.turned_back:
         return features
+    features = replace(features, grows_alone=Random(f"growth alone in {seed}").random() < 0.5)
     if features.is_stretched:
         random = Random(f"online reload of {seed}")
         return add_change(features, random) if random.random() < 0.25 else features

@@ -153,11 +153,15 @@ class MultipathHost(HostMachine):
         return len(self.contested[DATA]) > BLOCKS
 
     async def _resize(self) -> None:
-        """Use the added blocks as soon as all paths report them, as ``multipathd resize map`` does."""
+        """Use the added blocks as soon as all paths report them, as ``multipathd resize map`` does.
+
+        After a growth at one array alone, the paths to the other have failed, so one path is enough.
+        """
         before = REGIONS[DATA] * REGION_BYTES // BLOCK
         while not self.has_resized:
             await asyncio.sleep(_RETRY_SECONDS)
-            if (blocks := min([await self._read_capacity(path) for path in self.paths.values()])) > before:
+            capacities = [await self._read_capacity(path) for path in self.paths.values()]
+            if (blocks := max(capacities) if self._features.grows_alone else min(capacities)) > before:
                 self.contested[DATA] += [before, blocks - 1]
 
     async def _read_capacity(self, path: HostPath) -> int:

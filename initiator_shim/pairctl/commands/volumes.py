@@ -154,9 +154,10 @@ def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
 def _format_grown(result: VolumeGrowResult) -> str:
     size, old_size = format_exact_size(result.size_bytes), format_exact_size(result.old_size_bytes)
     change = f"has grown from {old_size} to {size}" if result.is_changed else f"already has {size}"
+    later = f"; {result.absent_site} follows when it connects, and needs the space" if result.absent_site else ""
     return "\n".join(
         (
-            f"volume {result.name} {change} at {' and '.join(result.sites)}",
+            f"volume {result.name} {change} at {' and '.join(result.sites)}{later}",
             "On each Linux host that uses it, run these commands, and then grow the file system:",
             "  iscsiadm -m session --rescan",
             f"  multipathd resize map {result.wwid}",

@@ -140,7 +140,7 @@ class Reconciler:
             if (volume := self._open(name)).origin in (None, origin):
                 yield name_volume(name), partial(self._apply_volume, volume, entry, origin)
         for pair in self._array.config.pairs:
-            if pair.name in catalog.sizes:
+            if pair.name in catalog.sizes and pair.name not in catalog.volumes and pair.volume in self._array.volumes:
                 yield name_volume(pair.name), partial(self._open(pair.volume).grow, catalog.sizes[pair.name])
 
     def _open(self, name: str) -> VolumeDropIn:
@@ -165,7 +165,7 @@ class Reconciler:
             )
         if (control := volume.control) is None:
             return True  # offline, which health reports
-        await volume.grow(entry.settings.size_bytes)
+        await volume.grow(self._catalog.version.catalog.find_size(volume.name))
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
         # A new store stays hidden until the handshake has shown whether it has the data.
@@ -268,7 +268,8 @@ class Reconciler:
         unfinished = {*own.waiting, *own.problems, *peer.waiting, *peer.problems}
         entries = {name: entry for name, entry in version.catalog.volumes.items() if entry.removal is not None}
         removed = {name: entry for name, entry in entries.items() if name_volume(name) not in unfinished}
-        unpaired = version.catalog.sizes.keys() - {pair.name for pair in self._reloader.config.pairs}
+        pairs = {pair.name for pair in self._reloader.config.pairs}.union(version.catalog.volumes)
+        unpaired = version.catalog.sizes.keys() - pairs
 
         def forget(catalog: Catalog) -> Catalog:
             for name in (name for name, entry in removed.items() if catalog.volumes.get(name) == entry):

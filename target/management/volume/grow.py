@@ -1,7 +1,8 @@
 """The command ``volume grow``: enlarge a volume at both sites, and wait until hosts see the new size. [IO]
 
 For a replicated volume, the command only raises the size in the catalog. Each reconciler enlarges its site's store, and
-the pair follows by itself (``target.replication.control.growth``).
+the pair follows by itself (``target.replication.control.growth``). If the peer is absent, the array that serves
+the volume enlarges the pair alone, and the peer follows when it connects.
 """
 
 import asyncio
@@ -14,7 +15,7 @@ from storage_model.management.command import Request
 from storage_model.management.plan import Plan
 from storage_model.management.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
 from storage_model.options.sizes import format_bytes, format_exact_size, parse_size
-from storage_model.pair.states import PairState
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import StatusFlag
 from target.configuration.pair_parameters import check_sizes
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
@@ -65,7 +66,7 @@ class _SizeRequest(Request, frozen=True):
 async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGrowResult:
     """Enlarge a volume to the given size, or else to the size of its backing stores."""
     wanted = None if request.size is None else parse_size(request.size, "size")
-    volume = _require_volume(context, _SizeRequest(request.name))
+    volume, absent_site = _require_volume(context, _SizeRequest(request.name)), None
     if (pair := context.array.config.find_pair(volume.require())) is None:
         async with context.this_site():
             before, size_bytes = await _present_plan(context, [context], _SizeRequest(volume.name), wanted)
@@ -73,27 +74,42 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
                 await volume.grow(size_bytes)
     else:
         async with changing_catalog(context, needs_peer=False) as change:
-            if change.peer is None:
-                raise UserError(
-                    f"{change.absent_site} is not connected, so nothing was changed",
-                    fix="wait until it is, or replace it if it is lost for good",
-                )
-            before, size_bytes = await _present_plan(context, change.sites, _SizeRequest(pair=pair.name), wanted)
+            absent_site, by_pair = change.absent_site, _SizeRequest(pair=pair.name)
+            if absent_site:
+                _check_serves_alone(context, volume)
+            before, size_bytes = await _present_plan(context, change.sites, by_pair, wanted, absent_site)
             await _commit_size(change, pair.name, size_bytes)
-        await _wait_for_pair(context, volume, pair.name, size_bytes)
+            if absent_site and (control := volume.control) is not None:
+                with context.job.protected():
+                    await control.growth.grow_alone(size_bytes)
+        if not absent_site or context.array.volumes.require(volume.name).unit.volume.size_bytes < size_bytes:
+            await _wait_for_pair(context, volume, pair.name, size_bytes)
     old_bytes, unit = min(each.served_bytes for each in before), context.array.units[volume.require().lun]
     sites, new_bytes = tuple(each.site for each in before), unit.volume.size_bytes
-    return VolumeGrowResult(volume.name, sites, old_bytes, new_bytes, new_bytes != old_bytes, unit.identity.linux_wwid)
+    is_changed, wwid = new_bytes != old_bytes, unit.identity.linux_wwid
+    return VolumeGrowResult(volume.name, sites, old_bytes, new_bytes, is_changed, wwid, absent_site)
+
+
+def _check_serves_alone(context: Context, volume: VolumeDropIn) -> None:
+    control = volume.control
+    if control is not None and control.replica.role is not PairRole.SMPL and not control.growth.can_grow_alone:
+        raise UserError(
+            f"{context.array.config.peer_site_name} is not connected, and {context.site} does not serve volume"
+            f" {volume.name} alone, so nothing was changed",
+            fix="see pairctl health",
+        )
 
 
 async def _present_plan(
-    context: Context, sites: Sequence[Site], request: _SizeRequest, wanted: int | None
+    context: Context, sites: Sequence[Site], request: _SizeRequest, wanted: int | None, absent_site: str | None = None
 ) -> tuple[list[SizeFacts], int]:
     """Check all sites and present the plan. Return their facts, and the new size."""
     facts = [await site.run(measure, request) for site in sites]
     size_bytes, plan = _choose_size(facts, wanted), Plan()
     for site in sites:
         plan += await site.run(plan_growth, _SizeRequest(request.name, request.pair, size_bytes))
+    if absent_site and size_bytes > facts[0].served_bytes:
+        plan += Plan((f"grow volume {facts[0].name} at {absent_site} when it connects, before its resync",))
     await context.present(plan)
     return facts, size_bytes
 
@@ -134,7 +150,7 @@ async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size
     name, request, clock = volume.name, _SizeRequest(pair=pair), asyncio.get_running_loop().time
     report_at, deadline = clock() + PROGRESS_SECONDS, clock() + SUSPENDED_TIMEOUT_SECONDS
     retried_at = clock() + 2 * RETRY_SECONDS  # an earlier problem may have been fixed before this command
-    pending = f"volume {name} has grown at both sites, but hosts do not see that yet"
+    pending = f"volume {name} has grown, but hosts do not see that yet"
     while True:
         try:
             peer = await context.peer.run(measure, request)

@@ -5,6 +5,14 @@ volumes are larger, the P-VOL's array copies the added range to the S-VOL, flush
 
 No host can address the added range before that commit. The copy therefore needs no locks and no dirty bits, and the
 pair keeps its state and its arbiter. An interrupted copy starts again. Holes that both volumes have cost no I/O.
+
+An array that serves a suspended pair alone can enlarge it without the peer (``PairRecord.grown_bytes``):
+
+1. It saves the size in its record. That takes no epoch, so it cannot outrank a takeover or a delete that an operator
+   has forced at a partitioned peer.
+2. The peer takes the size in the handshake. Until its volume is large enough, it learns of takeovers and faults, but
+   the pair stays disconnected.
+3. The epoch of the next resync has the size, and marks the added range as out of sync.
 """
 
 import logging
@@ -14,6 +22,7 @@ from contextlib import nullcontext
 
 from storage_model.pair.extents import find_gaps
 from storage_model.pair.record import PairRefused
+from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.hello_frames import AdvertisedPair
@@ -87,7 +96,31 @@ class Growth:
     def on_peer_resized(self, advertised: AdvertisedPair) -> None:
         """Handle a new size of the peer's volume."""
         self._pair.handshake.on_advertised(advertised)
+        if self._replica.record.grown_bytes and not self._replica.is_connected:
+            self._replica.send_status()
         self.start()
+
+    @property
+    def can_grow_alone(self) -> bool:
+        """True if the peer is absent, and this array has all data and accepts writes without it."""
+        replica = self._replica
+        is_serving = replica.accepts_unmirrored_writes and replica.current.data is DataState.UP_TO_DATE
+        is_changing = replica.group.is_partitioned or replica.hooks.is_busy() or not replica.has_nothing_prepared
+        return self._pair.handshake.peer_pair is None and is_serving and not is_changing
+
+    async def grow_alone(self, size_bytes: int) -> None:
+        """Enlarge the pair to ``size_bytes`` if the local volume has them and :attr:`can_grow_alone` holds.
+
+        Raises VolumeError.
+        """
+        replica = self._replica
+        if not (self.can_grow_alone and replica.size_bytes < size_bytes <= replica.volume.size_bytes):
+            return
+        await replica.flush()
+        async with replica.change_lock:
+            if self.can_grow_alone:
+                await replica.save_ahead(replica.identity.serial)
+                await replica.save_grown(size_bytes, lambda: self.can_grow_alone)
 
     def start(self) -> None:
         """Start the task if both volumes are larger than the pair, unless it is running."""

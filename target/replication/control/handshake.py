@@ -8,12 +8,12 @@ import logging
 from dataclasses import replace
 
 from storage_model.formats import encode_json
-from storage_model.pair.record import PairEpoch, PairRefused
+from storage_model.pair.record import SUSPENDED_STATES, PairEpoch, PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import PeerStatusFlag, encode_parts, pair_status_frame
 from target.replication.control.lu_sync import LuSync
-from target.replication.control.messages import PeerStatus
+from target.replication.control.messages import PeerStatus, StatusExtras
 from target.replication.control.reservations import PairReservations
 from target.replication.data_path.copy_report import share_mismatches
 from target.replication.replica.replica import Replica
@@ -47,6 +47,7 @@ class Handshake:
 
         It holds the epoch number, pair state, reservation state, whether no change was prepared, and the health flags.
         """
+        self._sent_grown_bytes = 0
         self._peer_epoch = PairEpoch()  # from the peer's last PAIR_STATUS
 
     def on_link_up(self, advertised: AdvertisedPair | None) -> None:
@@ -153,8 +154,11 @@ class Handshake:
         flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | health_flags
         flags |= PeerStatusFlag.NOTHING_PREPARED if nothing_prepared else PeerStatusFlag.NONE
         payload = encode_parts(encode_json(committed), self._resync.compress_bitmap(), reservation_state)
-        if PeerStatusFlag.RECEIVER_ROLLED_BACK in flags and (stale_hosts := replica.hooks.list_stale_hosts()):
-            payload += encode_parts(encode_json(stale_hosts))
+        # A growth that is being saved is included, so that the peer never connects with the old size.
+        self._sent_grown_bytes = (replica.saving.last_record or replica.record).grown_bytes
+        stale_hosts = replica.hooks.list_stale_hosts() if PeerStatusFlag.RECEIVER_ROLLED_BACK in flags else ()
+        if stale_hosts or self._sent_grown_bytes:
+            payload += encode_parts(encode_json(StatusExtras(tuple(stale_hosts), self._sent_grown_bytes)))
         replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
 
     def _health_flags(self) -> PeerStatusFlag:
@@ -206,8 +210,8 @@ class Handshake:
     def needs_resend(self) -> bool:
         """True if the local status has changed since it was last sent, in a way that the peer must learn.
 
-        Such changes are a later epoch, a suspension, a new health flag, the end of a prepared epoch and, at the leader,
-        a different reservation state.
+        Such changes are a later epoch, a suspension, a new health flag, the end of a prepared epoch, a growth without
+        an epoch and, at the leader, a different reservation state.
         """
         epoch, state, reservation_state, nothing_prepared, health_flags = self._last_sent
         replica = self._replica
@@ -216,7 +220,8 @@ class Handshake:
         changed = replica.is_leader and reservation_state not in (b"", self._reservations.encode_state())
         new_flags = self._health_flags() & ~health_flags
         was_resolved = replica.has_nothing_prepared and not nothing_prepared
-        return epoch < committed.epoch or suspended or changed or was_resolved or bool(new_flags)
+        has_grown = replica.record.grown_bytes > self._sent_grown_bytes
+        return epoch < committed.epoch or suspended or changed or was_resolved or has_grown or bool(new_flags)
 
     async def merge_faults(self, status: PeerStatus) -> None:
         """Copy the faults in the peer's status into the local pair record, if both arrays are in the same epoch.
@@ -244,6 +249,28 @@ class Handshake:
         is_suspended = status.state in (PairState.PSUS, PairState.PSUE)
         if is_suspended and status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
             await replica.save_ahead(replica.identity.peer_serial)
+
+    async def merge_size(self, status: PeerStatus) -> bool:
+        """Take the size to which the peer has enlarged the pair alone. Return True if both arrays have the same size.
+
+        Otherwise the pair stays disconnected, so that no host reaches the larger replica through the smaller one. The
+        caller holds ``change_lock``.
+        """
+        replica, peer = self._replica, self.peer_pair
+        if peer is None:
+            return True
+        self.reject_reason, size_bytes = "", max(replica.record.grown_bytes, status.grown_bytes)
+        if not size_bytes or replica.state not in SUSPENDED_STATES:
+            return True
+        if min(replica.volume.size_bytes, peer.size_bytes) < size_bytes:
+            self.reject_reason = f"size = {replica.volume.size_bytes} here, {peer.size_bytes} at {replica.sites.peer}"
+            log.warning("pair %s: %s; it connects once both have grown", replica.identity.name, self.reject_reason)
+        else:
+            await replica.save_grown(size_bytes)
+        if self.reject_reason or max(status.committed.size_bytes, status.grown_bytes) < size_bytes:
+            replica.peer.on_disconnected()
+            return False
+        return True
 
     def resolves_swap_doubt(self, status: PeerStatus) -> bool:
         """Return True if the peer's status shows that a swap requested before the link loss can no longer commit."""

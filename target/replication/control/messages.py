@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from storage_model.errors import CheckCondition, RemoteProtocolError
-from storage_model.formats import Message, Uint8, Uint16
+from storage_model.formats import Message, Uint8, Uint16, Unsigned
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.link_frames import (
@@ -26,6 +26,13 @@ ROLLBACK_FLAGS = (
 )
 
 
+class StatusExtras(Message, frozen=True):
+    """The optional last part of a PAIR_STATUS payload. :class:`PeerStatus` describes the fields."""
+
+    stale_hosts: tuple[str, ...] = ()
+    grown_bytes: Unsigned = 0
+
+
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
     """A decoded PAIR_STATUS frame: the peer's view of one pair.
@@ -38,6 +45,7 @@ class PeerStatus:
     - ``sender_lost_writes``, ``receiver_lost_writes``: the peer's disk, or the local one, lost acknowledged writes.
     - ``is_repaired``: the writes that the peer's disk lost have all been overwritten.
     - ``stale_hosts``: the initiators that know the volume only under an earlier WWID, if the receiver is rolled back.
+    - ``grown_bytes``: its ``PairRecord.grown_bytes``.
     """
 
     committed: PairEpoch
@@ -51,12 +59,13 @@ class PeerStatus:
     receiver_lost_writes: bool = False
     is_repaired: bool = False
     stale_hosts: tuple[str, ...] = ()
+    grown_bytes: int = 0
 
     @classmethod
     def decode(cls, frame: Frame) -> "PeerStatus":
         """Decode a PAIR_STATUS frame. Raises RemoteProtocolError."""
-        has_hosts = len(decode_parts(frame.payload, None)) > 3
-        committed, bitmap, reservations, *hosts = decode_parts(frame.payload, 3 + has_hosts)
+        has_extras = len(decode_parts(frame.payload, None)) > 3
+        committed, bitmap, reservations, *rest = decode_parts(frame.payload, 3 + has_extras)
         flags = frame.status_flags
         written, nothing_prepared = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
         fields = (
@@ -72,8 +81,8 @@ class PeerStatus:
             flag in flags
             for flag in (PeerStatusFlag.DISK_FAILED, PeerStatusFlag.PEER_DISK_FAILED, PeerStatusFlag.DISK_RECOVERED)
         )
-        stale_hosts = decode_payload(tuple[str, ...], hosts[0], "the peer's stale hosts") if hosts else ()
-        return cls(*fields, lost, peer_lost, repaired, stale_hosts)
+        extras = decode_payload(StatusExtras, rest[0], "the peer's pair status") if rest else StatusExtras()
+        return cls(*fields, lost, peer_lost, repaired, extras.stale_hosts, extras.grown_bytes)
 
 
 def _decode_state(number: int) -> PairState:

@@ -133,8 +133,8 @@ class Reconnection:
         for name, pair in agreed.items():
             await pair.handshake.merge_rollback_flags(statuses[name])
             await pair.handshake.adopt_reservations(statuses[name])
-        for name, pair in agreed.items():
-            pair.handshake.on_connected(statuses[name])
+        for name in [name for name, pair in agreed.items() if await pair.handshake.merge_size(statuses[name])]:
+            agreed[name].handshake.on_connected(statuses[name])
         if any(pair.handshake.needs_resend for pair in pairs.values()):
             self.send_status(pairs)
         # Compare while the locks are held; the peer takes part in every later commit.

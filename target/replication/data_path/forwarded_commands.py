@@ -283,7 +283,7 @@ class CommandForwarder:
         The peer may have committed a larger size that is only prepared here.
         """
         replica = self._replica
-        block_length, size_bytes = replica.volume.block_length, replica.record.required_bytes or replica.size_bytes
+        block_length, size_bytes = replica.volume.block_length, max(replica.record.required_bytes, replica.size_bytes)
         for offset, data in writes:
             length = len(data)
             if offset % block_length or length % block_length or not offset < offset + length <= size_bytes:

@@ -16,6 +16,7 @@ from storage_model.pair.change_log import describe_change, describe_lost_record
 from storage_model.pair.extents import Extents
 from storage_model.pair.record import (
     MIRRORED_STATES,
+    SUSPENDED_STATES,
     Owner,
     PairRecord,
     PendingRestore,
@@ -173,7 +174,7 @@ class Replica:
         """Make ``record`` current and recompute the replica state, without saving, logging or calling hooks."""
         self.record = record
         pending = self.saving.pending_epoch  # the bitmap may already be prepared for it
-        self.dirty.resize(max(record.required_bytes, pending.size_bytes if pending else 0) or self.volume.size_bytes)
+        self.dirty.resize(max(self.size_bytes, record.required_bytes, pending.size_bytes if pending else 0))
         self.dirty.exclude_mismatches(record.mismatches)
         self.state = record.state
         self.role = record.committed.role_at(self.identity.serial)
@@ -234,8 +235,8 @@ class Replica:
 
     @property
     def size_bytes(self) -> int:
-        """The capacity that hosts see: that of the pair, even if its creation is in doubt, or else of the volume."""
-        return self.record.committed.size_bytes or self.record.required_bytes or self.volume.size_bytes
+        """The capacity that hosts see: that of the pair, or else of the volume."""
+        return self.record.size_bytes or self.volume.size_bytes
 
     @property
     def is_joining(self) -> bool:
@@ -550,6 +551,20 @@ class Replica:
     async def save_pending_restore(self, pending: PendingRestore) -> None:
         """Durably set ``PairRecord.pending_restore`` of a suspended P-VOL. The caller holds ``change_lock``."""
         await self._save(lambda record: replace(record, pending_restore=pending))
+
+    async def save_grown(self, size_bytes: int, is_allowed: Callable[[], bool] = lambda: True) -> None:
+        """Durably enlarge a suspended pair without an epoch, if ``is_allowed`` returns True when the save starts.
+
+        The caller holds ``change_lock``.
+        """
+
+        def change(record: PairRecord) -> PairRecord:
+            if record.state not in SUSPENDED_STATES or size_bytes <= record.size_bytes or not is_allowed():
+                return record
+            log.info("pair %s: size %d -> %d: standalone growth", self.identity.name, record.size_bytes, size_bytes)
+            return replace(record, grown_bytes=size_bytes)
+
+        await self._save(change)
 
     async def save_mismatches(self, compute: Callable[[PairRecord], Extents], *, must_be_durable: bool = True) -> None:
         """Replace the stored list of regions that differ with the result of ``compute`` for the current record."""

@@ -56,7 +56,7 @@ class Resync:
         ``has_peer_kept_cache`` is True if the peer has confirmed that it has every write that it acknowledged.
         """
         replica = self._replica
-        size_bytes = value.size_bytes or replica.volume.size_bytes
+        size_bytes = max(value.size_bytes, replica.record.grown_bytes) or replica.volume.size_bytes
         replica.dirty.resize(size_bytes)
         if replica.identity.peer_serial in replica.record.rolled_back and value.size_bytes > replica.size_bytes:
             await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
@@ -93,6 +93,15 @@ class Resync:
         elif value.state is PairState.PSUS:
             # After a crash, active extents would make the replica count as written since the split.
             await replica.dirty.save_exact()
+        if value.state is not PairState.PSUS or role is PairRole.P_VOL:
+            await self._mark_added_range(value)
+
+    async def _mark_added_range(self, value: PairEpoch) -> None:
+        """Durably mark the range that one array has added alone as out of sync, if the epoch ``value`` includes it."""
+        record = self._replica.record
+        start, end = record.committed.size_bytes, min(record.grown_bytes, value.size_bytes)
+        if start < end:
+            await self._replica.dirty.merge(DirtyBitmap.from_ranges(self._replica.size_bytes, [(start, end - start)]))
 
     def _settle_lost_writes(self, value: PairEpoch, *, is_source: bool) -> bool:
         """Return True if the local disk has lost writes, and stop tracking them if the epoch ``value`` resolves that.

@@ -13,6 +13,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
 from tests.support.pair_of_arrays import write_cdb
 
@@ -116,6 +117,24 @@ async def test_volume_changes_its_mode_and_group_with_its_data_hosts_and_lun(sit
     await berlin.manage("volume set", name="mail", mode="local", force=True)
     assert (await describe(berlin, "wwid", "mode"))["mail"] == (wwid, "local") and "mail" not in await describe(paris)
     assert [await list_hosts(site) for site in (berlin, paris)] == [{HOST: ["mail"]}, {HOST: []}]
+
+
+async def test_replacement_site_gets_the_size_to_which_the_survivor_has_grown(sites: ManagedSites) -> None:
+    paris = sites.paris
+    await sites.berlin.kill()
+
+    async def has_taken_over() -> bool:
+        return (await paris.status(0)).role is PairRole.P_VOL
+
+    await wait_until(has_taken_over, within=TIMEOUT_SECONDS)
+    assert (await paris.manage("volume grow", name="db", size="8MiB"))["size_bytes"] == 8 << 20
+    token = (await paris.manage("site replace", name="berlin", force=True))["token"]
+    berlin = sites.new_machine("berlin")
+    await berlin.join(token)
+    await berlin.start()
+    await wait_until(partial(is_healthy, paris), within=TIMEOUT_SECONDS)
+    assert (await berlin.status(0)).size_bytes == 8 << 20
+    assert (berlin.state / "db.img").read_bytes() == DATA.ljust(8 << 20, b"\0")
 
 
 async def test_survivor_stops_replicating_and_the_returning_site_keeps_only_its_file(sites: ManagedSites) -> None:

@@ -79,10 +79,42 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
     assert "tiebreak started" not in a.log + b.log and "PSUE" not in a.log + b.log
 
     await b.kill()
-    with pytest.raises(UserError, match=r"is not connected, so nothing was changed; .* replace it if it is lost"):
-        await grow(a, "db", "32M")
     await manage(a.state, "volume add", name="local", size="1M")
     assert (await grow(a, "local", "2M"))["size_bytes"] == 2 * MIB and len(a.file("db")) == 16 * MIB
+
+
+async def test_survivor_grows_alone_and_keeps_serving_until_the_returning_site_has_the_space(
+    attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    device, image, last = attach_loop(), tmp_path / "disk.img", 12 * MIB // BLOCK - 1
+    backends = {"a": {"size": str(LOOP_BYTES), "file": "db.vol"}, "b": {"file": str(device)}}
+    async with pair_of_arrays(tmp_path, PairSpec("db", backends=backends)) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await arrays.cut()
+        with pytest.raises(UserError, match="does not serve volume db alone, so nothing was changed"):
+            await grow(b, "db", "12M")
+        assert "follows when it connects" in (await local_pairctl(a.state, "volume", "grow", "db", "12M")).output
+        await a.kill()
+        await a.start()
+        assert await capacity(a) == 12 * MIB
+        arrays.cable.restore()
+
+        async def has_advice() -> bool:
+            health = (await local_pairctl(a.state, "health")).output
+            return "has the space" in health and "a change is pending" in health
+
+        await wait_until(has_advice, within=60, what="the advice")
+        await write(a, 0, last, DATA)
+        with image.open("ab") as file:
+            file.write(b"old!" * MIB)
+        subprocess.run([require_tool("losetup"), "--set-capacity", device], check=True)
+
+        async def is_healthy() -> bool:
+            return (await manage(a.state, "health"))["level"] == "healthy"
+
+        await wait_until(is_healthy, within=60, what="the resync")
+        assert await capacity(b) == 12 * MIB and image.read_bytes() == a.file("db") == bytes(last * BLOCK) + DATA
 
 
 async def test_pair_follows_its_enlarged_device_and_discards_old_content_of_the_s_vol(

@@ -7,7 +7,7 @@ import pytest
 
 from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.standards.scsi_sense import AscAscq
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block
@@ -191,4 +191,70 @@ async def test_growth_of_a_split_pair_starts_again_after_the_peer_has_lost_power
     await pair.connect()
     a.disk.volume.release("read")
     await until_served(pair, NEW)
+    assert await are_equal(pair)
+
+
+async def grow_alone(site: Site) -> None:
+    await site.grow(NEW)
+    await site.control.growth.grow_alone(NEW)
+
+
+@pytest.mark.parametrize("victim", ["a", "b"])
+async def test_survivor_grows_alone_and_the_peer_serves_only_with_the_new_size(
+    stretched: Stretched, victim: str
+) -> None:
+    dead, survivor = (stretched.a, stretched.b) if victim == "a" else (stretched.b, stretched.a)
+    await dead.crash()
+    await wait_until(lambda: survivor.control.growth.can_grow_alone, what="the takeover")
+    await grow_alone(survivor)
+    await survivor.crash()
+    await survivor.start()
+    assert served(survivor) == NEW
+    await dead.start()
+    await stretched.connect()
+    await wait_until(lambda: dead.replica.record.may_lack_data(dead.identity.serial), what="the handshake")
+    assert not (dead.replica.is_connected or survivor.replica.is_connected)
+    assert await write(survivor, LAST, "alone")
+    await dead.grow(NEW)
+    await dead.disk.volume.write(OLD, b"x" * (NEW - OLD))
+    await stretched.until_failover_ready()
+    assert served(dead) == NEW and await are_equal(stretched) and await read(dead, LAST) == "alone"
+
+
+async def test_s_vol_does_not_grow_alone(pair: Pair) -> None:
+    await pair.mirror()
+    await pair.disconnect()
+    await grow_alone(pair.b)
+    assert served(pair.b) == OLD
+
+
+@pytest.mark.parametrize("source", [Side.P_VOL, Side.S_VOL])
+async def test_growth_alone_does_not_outrank_a_takeover_at_the_partitioned_peer(pair: Pair, source: Side) -> None:
+    a, b = pair.a, pair.b
+    await pair.mirror()
+    await pair.disconnect()
+    await b.do(PairVerb.TAKEOVER)
+    await grow_alone(a)
+    assert await a.write(LAST, "at a") and await b.write(0, "at b")
+    await pair.connect()
+    assert a.replica.role is PairRole.S_VOL and b.replica.is_split_brain and served(b) == OLD
+    await b.grow(NEW)
+    await until_served(pair, NEW)
+    await pair.quiet()
+    await b.do(PairVerb.RECOVER, good_side=source, force=True)
+    await pair.until(PairState.PAIR)
+    assert await are_equal(pair) and (b.stored(LAST) == "at a") is (source is Side.S_VOL)
+
+
+async def test_split_pair_that_has_grown_alone_grows_again_and_copies_both_ranges(pair: Pair) -> None:
+    await pair.arm()
+    await pair.disconnect()
+    await grow_alone(pair.a)
+    await pair.b.grow(NEW)
+    await pair.b.disk.volume.write(OLD, b"x" * (NEW - OLD))
+    await pair.connect()
+    await grow_both(pair, 2 * NEW)
+    await until_served(pair, 2 * NEW)
+    await pair.b.claim()
+    await pair.until(PairState.PAIR)
     assert await are_equal(pair)

@@ -187,3 +187,11 @@ def test_volume_that_both_sites_keep_during_a_partition_keeps_its_hosts_at_both(
     )
     catalog = first.merge(second).catalog.without_volume("db")
     assert [catalog.list_volume_hosts("db", [site]) for site in "12"] == [[NAME], [NAME]]
+
+
+def test_later_growth_at_one_site_does_not_override_a_removal_at_the_other() -> None:
+    entry = VolumeEntry(VolumeSettings(0, 512), Creation("1"))
+    common = CatalogVersion().commit(Catalog().with_volume("db", entry), "first")
+    removed = common.commit(common.catalog.with_volume("db", replace(entry, removal=Removal())), "removal", 1.0)
+    merged = removed.merge(common.commit(common.catalog.with_size("db", 1024), "growth", 2.0)).catalog
+    assert merged.volumes["db"].removal is not None and merged.without_volume("db") == Catalog()
