@@ -206,8 +206,9 @@ class Reconciler:
                 await control.check_overwrite(request, _NO_HOST)
             await control.request(request)
         except PairRefused as refused:
-            # The peer may not have completed the handshake yet.
-            if refused.refusal.sense_key != SenseKey.NOT_READY and refused.refusal is not Refusal.NOT_CONFIGURED:
+            # The peer may not have completed the handshake yet, or may just have deleted the pair.
+            is_race = refused.refusal in (Refusal.NOT_CONFIGURED, Refusal.NOT_PAIRED)
+            if refused.refusal.sense_key != SenseKey.NOT_READY and not is_race:
                 verb, reason = request.verb.describe(self._array.sites), refused.describe(self._array.sites)
                 raise UserError(f"cannot {verb} the pair: {reason}") from None
 
