@@ -76,6 +76,8 @@ class Removal(Stored, frozen=True):
     """True if the files of the removed replicas are deleted too."""
     dead_hosts: tuple[str, ...] = ()
     """The hosts whose registrations and reservations the operator has agreed to drop."""
+    loses_snapshots_at: tuple[str, ...] = ()
+    """The sites whose snapshots of the volume the operator has agreed to lose."""
     hidden_at: str = ""
     """The site in ``kept_at`` that hides its volume from hosts, because a new pair will overwrite it."""
     alone_at: str = ""

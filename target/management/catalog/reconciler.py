@@ -221,7 +221,7 @@ class Reconciler:
         if pending is not None:
             await volume.set_pending(pending)
         if not is_kept:
-            volume.check_has_no_snapshots()
+            volume.check_snapshots(may_lose=serial in removal.loses_snapshots_at)
         if removal.alone_at in ("", serial):  # the other site's removal has priority over this site's hosts
             volume.check_unreserved(removal.dead_hosts)
         if (control := volume.control) is None:

@@ -231,10 +231,13 @@ class VolumeDropIn:
 
     # Removal
 
-    def check_has_no_snapshots(self) -> None:
+    def check_snapshots(self, *, may_lose: bool) -> None:
+        """Raise UserError if a snapshot is being restored or, unless the removal ``may_lose`` it, is valid."""
+        config = self._array.config
         for each in self._array.snapshots.list_records(volume=self.name):
-            if each.kind is SnapshotKind.USER and each.state in (SnapshotState.VALID, SnapshotState.RESTORING):
-                config = self._array.config
+            if each.kind is SnapshotKind.USER and each.state is SnapshotState.RESTORING:
+                raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairctl health")
+            if each.kind is SnapshotKind.USER and each.state is SnapshotState.VALID and not may_lose:
                 verb = "delete" if each.export is None else "unexport"
                 raise UserError(
                     f"volume {self.name} has snapshots at {config.site_name}",
@@ -253,7 +256,7 @@ class VolumeDropIn:
         await _delete_file(self._bitmap_path)
 
     async def remove(self, *, should_erase: bool) -> None:
-        """Remove the pending volume and its SMPL pair. With ``should_erase``, also delete its file."""
+        """Remove the pending volume, its snapshots and its SMPL pair. With ``should_erase``, also delete its file."""
         array, volume, is_paired = self._array, self.require(), self.has_managed_pair
         served = array.volumes.get(self.name)
         erased = served.backend.regular_file if should_erase and served else None  # an offline file may be another's

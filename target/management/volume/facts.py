@@ -44,6 +44,7 @@ class VolumeFacts(Message, frozen=True):
     used_by: tuple[str, ...]
     is_named_by_lun: bool
     """True if an access rule lists the volume's LUN."""
+    has_snapshots: bool
     group_snapshots: tuple[str, ...]
     """The usable snapshots that include other volumes too."""
 
@@ -98,6 +99,8 @@ def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
     unit, pair, control = array.units[own.lun], config.find_pair(own), volume.control
     mode = Mode.LOCAL if pair is None else Mode.STRETCHED if pair.is_stretched else Mode.REPLICATED
     geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.thin, own.quorum
+    records = array.snapshots.list_records(volume=own.name)
+    snapshots = [each for each in records if each.is_usable and each.kind is SnapshotKind.USER]
     return VolumeFacts(
         VolumeSettings(*geometry, mode, *(() if pair is None else (pair.group, pair.fence.name.lower()))),
         location=str(volume.path or own.remote_url or "memory"),
@@ -113,13 +116,8 @@ def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
         reserved_by=tuple(volume.list_reserving_hosts()),
         used_by=tuple(volume.list_users()),
         is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
-        group_snapshots=tuple(
-            each.name
-            for each in array.snapshots.list_records(volume=own.name)
-            if each.is_usable
-            and each.kind is SnapshotKind.USER
-            and array.snapshots.list_records(number=each.number)[1:]
-        ),
+        has_snapshots=bool(snapshots),
+        group_snapshots=tuple(each.name for each in snapshots if array.snapshots.list_records(number=each.number)[1:]),
     )
 
 

@@ -31,6 +31,7 @@ from target.management.context import Context, handles, step
 from target.management.snapshots import list_space_needs
 from target.management.space import measure_allocation
 from target.management.volume import add
+from target.management.volume.accept import list_snapshot_losses
 from target.management.volume.facts import (
     InspectedSite,
     VolumeFacts,
@@ -104,22 +105,27 @@ async def _plan_removal(site: InspectedSite, volume: VolumeFacts, name: str, *, 
     if volume.is_named_by_lun:
         problem = f"{where}: an access rule in {site.facts.source} lists LUN {volume.settings.lun}"
         raise UserError(problem, fix="delete it from the rule first")
-    await site.site.run(check_removal, _RemovalRequest(name, should_erase))
+    losses += await site.site.run(check_removal, _RemovalRequest(name, should_erase))
     return Plan((f"remove {where}, and {'erase' if should_erase else 'keep'} {volume.location}",), losses)
 
 
 @step("volume.check-removal", is_read_only=True)
-async def check_removal(context: Context, request: _RemovalRequest) -> None:
-    """Raise UserError if the volume has snapshots, or is to be erased but has no file that is known to be its own."""
+async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Loss, ...]:
+    """Return the snapshots and exports that the removal loses at this site. Raises UserError."""
     volume = open_volume(context, request.name)
-    volume.check_has_no_snapshots()
-    if not request.erase:
-        return
+    volume.check_snapshots(may_lose=True)
+    if request.erase:
+        await _check_erasable(context, volume)
+    return tuple(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
+
+
+async def _check_erasable(context: Context, volume: VolumeDropIn) -> None:
+    """Raise UserError unless the volume has a file that responds, and is known to be its own."""
     if volume.name not in context.array.volumes:  # its file may be unmounted, or have been swapped with another
         raise UserError(f"volume {volume.name} is offline, so {volume.path} may not be its file", fix="omit --erase")
     if context.array.volumes[volume.name].backend.regular_file is None:
         raise UserError(f"--erase deletes only regular files, and volume {volume.name} has none", fix="omit the option")
-    await context.array.volumes[request.name].check_responds()
+    await context.array.volumes[volume.name].check_responds()
 
 
 def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
@@ -154,6 +160,8 @@ async def _unpair(
     context, before = change.context, change.catalog.volumes.get(name)
     if before is None:  # a replacement site has drop-ins for the pairs that were hand-written at its predecessor
         before = VolumeEntry(replicas[0][1].settings, Creation(""), tuple(site.facts.serial for site, _ in replicas))
+    with_snapshots = tuple(site.facts.serial for site, volume in replicas if volume.has_snapshots)
+    removal = replace(removal, loses_snapshots_at=with_snapshots)  # the plan has listed them
     if change.peer is None:
         removal = replace(removal, alone_at=context.array.config.serial)
     try:

@@ -236,6 +236,14 @@ async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: Ma
         await berlin.manage("volume add", name="db", size="4MiB", **SHOP)
 
 
+async def test_removal_deletes_the_snapshots_of_the_peer_only_with_force(sites: ManagedSites) -> None:
+    await sites.paris.manage("snapshot create", name="db", snapshot="monday")
+    with pytest.raises(UserError, match="volume db loses its snapshots at paris: monday"):
+        await sites.berlin.manage("volume remove", name="db", erase=True)
+    await sites.berlin.manage("volume remove", name="db", erase=True, force=True)
+    assert not list(sites.paris.state.glob("db.img*")) and await is_healthy(sites.paris)
+
+
 async def test_volume_leaves_the_group_of_a_snapshot_only_with_force(sites: ManagedSites) -> None:
     await sites.berlin.manage("volume add", name="logs", size="1MiB", **SHOP)
     await sites.berlin.manage("snapshot create", name="shop", snapshot="nightly")

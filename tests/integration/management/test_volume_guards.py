@@ -23,9 +23,12 @@ from target.configuration.schema import Document
 from target.management import space
 from target.management.service import ManagementService
 from target.management.table import COMMANDS
+from target.management.volume.facts import open_volume
 from target.snapshots.file_store import SideFileDirectory
 from target.state.drop_in_store import DropInStore
 from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import access_store
+from tests.support.hung_mount import hung
 
 MIB = 1 << 20
 HOST = "iqn.2026-11.org.example:node1"
@@ -164,15 +167,21 @@ async def test_host_keeps_its_existing_account_until_the_secret_is_rotated(site:
     assert rotated != account
 
 
-async def test_volume_is_removed_only_after_its_snapshots_are_deleted(site: Site) -> None:
+async def test_erase_does_not_confirm_the_loss_of_snapshots(site: Site) -> None:
     await site.run("snapshot create", name="db", snapshot="monday")
-    with pytest.raises(
-        UserError, match=r"volume db has snapshots at .*: pairctl snapshot delete db monday --force --site \w+$"
-    ):
+    with pytest.raises(UserError, match=r"volume db loses its snapshots at .*: monday; .* --force$"):
         await site.run("volume remove", name="db", erase=True)
-    await site.array.snapshots.invalidate("db", "a test")
-    await site.run("volume remove", name="db", erase=True)
+    await site.run("volume remove", name="db", erase=True, force=True)
     assert not site.array.metadata.load_snapshots() and not list(site.state.glob("db.img*"))
+
+
+async def test_volume_with_snapshots_is_removed_from_a_hung_disk(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.run("snapshot create", name="db", snapshot="monday")
+    monkeypatch.setattr(access_store, "__defaults__", (0.5,))
+    monkeypatch.setattr("target.array.volumes.CLOSE_TIMEOUT_SECONDS", 0.5)
+    with hung(site.state / "db.img"):
+        await site.run("volume remove", name="db", force=True)
+        assert "db" not in site.array.volumes and not site.array.metadata.load_snapshots()
 
 
 async def test_reload_does_not_wait_for_the_command_lock_and_logs_a_refusal_as_an_error(
@@ -266,4 +275,6 @@ async def test_removal_does_not_advise_deleting_an_exported_snapshot(site: Site)
     await site.run("snapshot create", name="db", snapshot="nightly")
     await site.run("snapshot export", name="db", snapshot="nightly", host=HOST)
     with pytest.raises(UserError, match="starting with: pairctl snapshot unexport db nightly --site"):
+        open_volume(site.context, "db").check_snapshots(may_lose=False)  # as at a peer that was down
+    with pytest.raises(UserError, match=f"host {HOST} loses the export of snapshot nightly"):
         await site.run("volume remove", name="db")

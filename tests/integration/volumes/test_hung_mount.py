@@ -3,11 +3,9 @@
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -17,6 +15,7 @@ from target.array.reload import Reloader
 from target.volumes import store_access
 from target.volumes.store_access import StoreUnresponsive, access_store
 from tests.support.array_reload import reload_array, started_array
+from tests.support.hung_mount import hung
 from tests.support.snapshot_array import FILE, NEW, OTHER, SIZE_BYTES, make_config, running
 
 MOUNTED = FILE.replace("v.img", "mount/v.img")
@@ -27,28 +26,6 @@ def mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(access_store, "__defaults__", (0.5,))
     (path := tmp_path / "mount").mkdir()
     return path
-
-
-@contextmanager
-def hung(mount: Path) -> Iterator[list[str]]:
-    """Block the queries below ``mount``, and yield their names. One on the event loop fails the test instead."""
-    resumed, stuck, loop_thread = threading.Event(), list[str](), threading.current_thread()
-
-    def hang(call: Callable[..., Any], file: Any, *arguments: Any, **options: Any) -> Any:
-        path = os.readlink(f"/proc/self/fd/{file}") if isinstance(file, int) else os.fsdecode(file)
-        if path.startswith(str(mount)):
-            assert threading.current_thread() is not loop_thread, f"{call.__name__}({path}) freezes the array"
-            stuck.append(call.__name__)
-            resumed.wait()
-        return call(file, *arguments, **options)
-
-    with pytest.MonkeyPatch.context() as patch:
-        for name in ("stat", "lstat", "statvfs", "lseek", "getxattr"):
-            patch.setattr(os, name, partial(hang, getattr(os, name)))
-        try:
-            yield stuck
-        finally:
-            resumed.set()
 
 
 async def test_reload_skips_a_hung_disk_unless_its_volume_must_grow(tmp_path: Path, mount: Path) -> None:
