@@ -11,6 +11,7 @@ from storage_model.health.service_findings import check_disks, check_service
 from storage_model.health.site_findings import (
     check_certificates,
     check_link,
+    check_overridden,
     check_pair_lists,
     check_site,
     check_witness,
@@ -35,6 +36,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     sites = [local] if peer is None else [local, peer]
     views = _build_views(local, peer, pairs)
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
+    found += check_overridden(local)
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     found += _merge(check_hosts(views, local, peer))

@@ -217,6 +217,15 @@ class CatalogProblem(Message, frozen=True):
     """The command line that resolves the problem at the other site, if retries cannot."""
 
 
+class OverriddenValue(Message, frozen=True):
+    """The settings of a catalog entry that a concurrent change at the other site has overridden."""
+
+    entry: str
+    text: str
+    command: str
+    """The command line that clears the finding."""
+
+
 class SiteFacts(Message, frozen=True):
     """One array. ``site`` is its configured name, or "". ``link`` is None if the array has no peer."""
 
@@ -241,6 +250,7 @@ class SiteFacts(Message, frozen=True):
     access: tuple[AccessFacts, ...] | None = None
     """The access rules. None just after a change, which the peer may not have applied or reported yet."""
     catalog_problems: tuple[CatalogProblem, ...] = ()
+    overridden: tuple[OverriddenValue, ...] = ()
 
     @property
     def name(self) -> str:

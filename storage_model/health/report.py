@@ -55,6 +55,7 @@ class Kind(StrEnum):
     RESYNC_IMAGE = "resync_image"
     STALE = "stale"
     NOT_APPLIED = "not_applied"
+    OVERRIDDEN = "overridden"
     ONE_SITE_ONLY = "one_site_only"
     SETTINGS_DIFFER = "settings_differ"
     SIZES_DIFFER = "sizes_differ"

@@ -49,6 +49,13 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
 
 
+def check_overridden(local: SiteFacts) -> Iterator[Finding]:
+    """Yield the changes of the catalog that a merge has discarded. Both sites have the same list."""
+    for each in local.overridden:
+        text, fix = "both sites changed it while disconnected", Fix("To clear this finding", each.command)
+        yield Finding(Kind.OVERRIDDEN, each.entry, text, f"overridden: {each.text}", fixes=(fix,))
+
+
 def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
     """Yield a finding for each certificate that expires soon. One that both sites depend on is reported once."""
     users: dict[CertificateFacts, SiteFacts] = {}

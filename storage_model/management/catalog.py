@@ -147,6 +147,11 @@ class Catalog(Stored, frozen=True):
     """The account for remote administration, once its first secret has been replaced."""
     witness: WitnessSettings | None = None
     """The witness, once a command has changed it. It has no endpoints if it was removed."""
+    overridden: dict[str, str] = field(default_factory=dict)
+    """The values that a concurrent change has overridden, until the next command for their entry.
+
+    The key is the name of a host, "admin" or "witness".
+    """
 
     def list_host_volumes(self, host: Host, site: str) -> list[str]:
         """Return the names of the volumes that ``host`` may use at ``site``."""
@@ -174,6 +179,9 @@ class Catalog(Stored, frozen=True):
     def with_hosts(self, hosts: Mapping[str, Host | None]) -> "Catalog":
         """Add or replace ``hosts``, and remove those that are None."""
         return replace(self, hosts={name: host for name, host in {**self.hosts, **hosts}.items() if host is not None})
+
+    def without_overridden(self, entries: Collection[str]) -> "Catalog":
+        return replace(self, overridden={key: text for key, text in self.overridden.items() if key not in entries})
 
     def without_volume(self, name: str) -> "Catalog":
         """Delete the entry of a volume whose removal is complete. Its hosts keep it at the sites that have kept it."""

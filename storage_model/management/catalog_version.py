@@ -9,7 +9,8 @@ change that wrote it, and a version lists the changes that it includes. If one v
 the fact's change, that fact has been deleted. This gives three guarantees:
 
 1. If one version includes all changes of the other, the merge is that version.
-2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the later.
+2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the later,
+   or the larger size. The array that merges them notes the other value in the catalog, for ``pairctl health``.
 3. A merge never revives a removed host or mapping, or a replaced secret.
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
@@ -114,19 +115,23 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         for path in ours.keys() | theirs.keys():
             both = [(side[path], rival) for side, rival in ((ours, other), (theirs, self)) if path in side]
             unseen = [fact for fact, rival in both if not rival.includes(fact.stamp)]
-            if unseen or len(both) == 2:
+            if path[0] == "size" and len(unseen) == 2:
+                facts[path] = max(unseen, key=lambda fact: (fact.value, fact.stamp))
+            elif unseen or len(both) == 2:
                 facts[path] = max(unseen or (ours[path], theirs[path]), key=lambda fact: fact.stamp)
         return _build_version(facts, self.history | other.history, max(self.horizon, other.horizon))
 
-    def list_conflicts(self, other: "CatalogVersion") -> list[str]:
-        """Return the facts to which the versions have given different values independently, such as "host IQN chap"."""
-        theirs = other._index_facts()
-        return [
-            " ".join(path)
-            for path, fact in self._index_facts().items()
-            if path in theirs and fact.value != theirs[path].value
-            if not (other.includes(fact.stamp) or self.includes(theirs[path].stamp))
-        ]
+    def describe_overridden(self, other: "CatalogVersion") -> dict[str, str]:
+        """Return the new values of either version that their merge lacks, as for ``Catalog.overridden``.
+
+        Volumes are left out. A site can only remove or unpair one alone, and the merge keeps what either site has kept.
+        """
+        merged, texts = dict(_list_facts(self.merge(other).catalog)), dict[str, list[str]]()
+        for version, rival in ((self, other), (other, self)):
+            for path, fact in version._index_facts().items():
+                if path[0] in ("host", "setting") and not rival.includes(fact.stamp) and merged.get(path) != fact.value:
+                    texts.setdefault(path[1], []).append(_describe_fact(path, fact.value))
+        return {entry: ", ".join(sorted(set(each))) for entry, each in texts.items()}
 
     def make_outline(self) -> Outline:
         paths = (path for path, _ in _list_facts(self.catalog) if path[0] == "host" and len(path) != 3)
@@ -155,6 +160,13 @@ class _Fact(NamedTuple):
     value: Any
 
 
+def _describe_fact(path: _Path, value: object) -> str:
+    """Return the setting of a host or of the installation. The ``repr`` of a value has no secret."""
+    if len(path) == 4:
+        return f"volume {path[3]}"
+    return f"{path[-1]} = {value!r}" if len(path) == 3 or path[0] == "setting" else "the host itself"
+
+
 def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
     """Yield the path and the value of each fact. A fact that states only the existence of something never changes."""
     for name, entry in catalog.volumes.items():
@@ -167,6 +179,8 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
     for name in ("admin", "witness"):
         if (value := getattr(catalog, name)) is not None:
             yield ("setting", name), value
+    for name, text in catalog.overridden.items():
+        yield ("overridden", name), text
     for name, host in catalog.hosts.items():
         yield ("host", name), True
         yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
@@ -182,6 +196,8 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             catalog = replace(catalog, **{name: values[()]})
         elif kind == "size":
             catalog.sizes[name] = values[()]
+        elif kind == "overridden":
+            catalog.overridden[name] = values[()]
         elif kind == "kept":
             catalog.kept[name] = tuple(site for (site,) in values)
         elif kind == "volume" and len(values) == 2:

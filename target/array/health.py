@@ -311,7 +311,9 @@ class HealthMonitor:
         ]
         facts = SiteFacts(config.site, config.serial, tuple(volumes), file_systems=self._file_systems)
         facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=self._remote.join_problem)
-        facts = replace(facts, catalog_problems=self._remote.catalog_problems)
+        facts = replace(
+            facts, catalog_problems=self._remote.catalog_problems, overridden=self._remote.overridden_values
+        )
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
         if peer is None:
             return facts

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from storage_model.health.facts import CatalogProblem
+from storage_model.health.facts import CatalogProblem, OverriddenValue
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
@@ -41,6 +41,7 @@ class RemoteSites:
         """The reason why a pending join has not completed."""
         self.catalog_problems: tuple[CatalogProblem, ...] = ()
         """The parts of the catalog that this array has failed to apply."""
+        self.overridden_values: tuple[OverriddenValue, ...] = ()
         self.has_connected = asyncio.Event()
         """Set whenever ``peer.rpc`` has opened. Its one waiter clears it."""
 

@@ -6,7 +6,7 @@ from target.array.array import Array
 from target.array.reload import Reloader
 from target.management.setup.site_directory import ADMIN_SECRET
 
-ADMIN = "administrator"
+ADMIN = "admin"
 """The subject of a ``Progress`` for this account."""
 
 

@@ -50,16 +50,17 @@ class CatalogChange:
     async def commit(self, compute: Callable[[Catalog], Catalog], *subjects: str) -> None:
         """Change the catalog, and return when all ``sites`` have applied the ``subjects``.
 
-        Raises Unfinished, or UserError with the problem of a site. The change stays committed in both cases.
+        The command supersedes any overridden values of the ``subjects``. Raises Unfinished, or UserError with the
+        problem of a site. The change stays committed in both cases.
         """
         self.context.require_plan()
-        await self.context.catalog.change(compute)
+        await self.context.catalog.change(lambda catalog: compute(catalog).without_overridden(subjects))
         await self._wait(subjects)
 
     async def commit_hosts(self, hosts: Mapping[str, Host | None]) -> None:
         """Run :meth:`commit` for ``Catalog.with_hosts``, and update the witness at once if the peer is absent."""
         context = self.context
-        await self.commit(lambda catalog: catalog.with_hosts(hosts), HOSTS)
+        await self.commit(lambda catalog: catalog.with_hosts(hosts), HOSTS, *hosts)
         if self.absent_site and context.array.config.witness is not None:
             try:
                 await publish_outline(context.array, context.catalog)

@@ -22,7 +22,7 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import PairvolError, UserError
-from storage_model.health.facts import CatalogProblem, name_volume
+from storage_model.health.facts import CatalogProblem, OverriddenValue, name_volume
 from storage_model.management.catalog import Catalog, Creation, Removal, VolumeEntry
 from storage_model.management.catalog_version import CatalogVersion, Change
 from storage_model.nexus import ITNexus
@@ -56,6 +56,13 @@ _NO_HOST = ITNexus(PAIRCTL_INITIATOR_NAME, bytes(6))
 
 _Work = Callable[[], Awaitable[bool | None]]
 """The steps for one subject. The result is True if further steps wait for the pair or the peer. Raises UserError."""
+
+
+def _list_overridden(catalog: Catalog) -> Iterator[OverriddenValue]:
+    commands = {ADMIN: "grant rotate admin", WITNESS: "witness set URL"}
+    for entry, text in catalog.overridden.items():
+        command = commands.get(entry, f"host {'add' if entry in catalog.hosts else 'remove'} {entry}")
+        yield OverriddenValue(entry, text, f"pairctl {command}")
 
 
 class Reconciler:
@@ -125,6 +132,7 @@ class Reconciler:
             if each not in self._array.remote.catalog_problems:
                 log.warning("%s: a change is not in effect here: %s; retrying", each.subject, each.text)
         self._array.remote.catalog_problems = found
+        self._array.remote.overridden_values = tuple(_list_overridden(self._catalog.version.catalog))
 
     def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
         """Yield the work for the witness and each volume. Leftovers precede new volumes, which may need their LUNs."""

@@ -10,6 +10,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import count
 
 from msgspec import field
@@ -65,6 +66,19 @@ def load_catalog(store: DropInStore) -> CatalogVersion:
         ) from None
 
 
+def _commit(version: CatalogVersion, catalog: Catalog) -> CatalogVersion:
+    return version.commit(catalog, secrets.token_hex(6), time.time())
+
+
+def _merge(ours: CatalogVersion, theirs: CatalogVersion) -> CatalogVersion:
+    """Merge two versions, and note the values that this overrides."""
+    merged, overridden = ours.merge(theirs), ours.describe_overridden(theirs)
+    for entry, text in overridden.items():
+        log.warning("%s: both sites changed it while disconnected; overridden: %s; see pairctl health", entry, text)
+    catalog = merged.catalog
+    return _commit(merged, replace(catalog, overridden=catalog.overridden | overridden)) if overridden else merged
+
+
 class SharedCatalog:
     """The stored ``version``, and the ``progress`` of both reconcilers. The constructor raises UserError.
 
@@ -92,7 +106,7 @@ class SharedCatalog:
 
     async def change(self, compute: Callable[[Catalog], Catalog]) -> None:
         """Durably replace the catalog with the result of ``compute``, which runs on a thread. Raises UserError."""
-        await self._save(lambda version: version.commit(compute(version.catalog), secrets.token_hex(6), time.time()))
+        await self._save(lambda version: _commit(version, compute(version.catalog)))
 
     async def reread(self) -> None:
         """Merge the stored version, which a join has written. Raises UserError."""
@@ -143,9 +157,7 @@ class SharedCatalog:
             problem = f"the catalog of {self._array.sites.peer} is malformed"
             raise UserError(problem, fix="upgrade both arrays to the same version") from None
         if (theirs := report.version) is not None:
-            for fact in await asyncio.to_thread(self.version.list_conflicts, theirs):
-                log.warning("%s: both sites changed this setting while disconnected; one value applies at both", fact)
-            await self._save(lambda version: version.merge(theirs))
+            await self._save(lambda version: _merge(version, theirs))
         before = self._find_peer_report()
         if connection is self._connection and (before is None or before.sequence < report.sequence):
             self._received = connection, _Report(report.sequence, report.digest, report.progress)

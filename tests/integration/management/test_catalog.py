@@ -197,6 +197,26 @@ async def test_site_that_returns_without_its_peer_locks_out_removed_hosts_throug
     assert await are_revoked()
 
 
+async def test_health_reports_an_overridden_setting_until_the_advised_command_is_run(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    await berlin.manage("host add", name=HOST, volumes=["db"])
+    await paris.stop()
+    await berlin.manage("host add", name=HOST, addresses=["192.0.2.1"], force=True)
+    await berlin.stop()
+    await paris.start()
+    await paris.manage("host add", name=HOST, addresses=["192.0.2.2"], force=True)
+    await berlin.start()
+
+    async def find_finding(site: ManagedSite) -> JsonObject | None:
+        return next((each for each in (await site.manage("health"))["findings"] if each["kind"] == "overridden"), None)
+
+    for site in (berlin, paris):
+        finding = await wait_until(partial(find_finding, site), within=TIMEOUT_SECONDS)
+    assert finding is not None and "192.0.2.1" in finding["detail"]
+    assert (await paris.pairctl(*finding["fixes"][0]["command"].split()[1:])).status == 0
+    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+
+
 async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(sites: ManagedSites) -> None:
     berlin, paris, image = sites.berlin, sites.paris, sites.directory / "lio.img"
     wwid = "36001405" + "0123456789abcdef012345678"

@@ -195,3 +195,15 @@ def test_later_growth_at_one_site_does_not_override_a_removal_at_the_other() -> 
     removed = common.commit(common.catalog.with_volume("db", replace(entry, removal=Removal())), "removal", 1.0)
     merged = removed.merge(common.commit(common.catalog.with_size("db", 1024), "growth", 2.0)).catalog
     assert merged.volumes["db"].removal is not None and merged.without_volume("db") == Catalog()
+
+
+def test_only_concurrent_values_that_the_merge_lacks_are_overridden() -> None:
+    common = CatalogVersion().commit(Catalog(hosts={NAME: Host(), "gone": Host()}), "first")
+    hosts = {NAME: Host(chap=Account("early", "secret"), near="1"), "gone": Host(frozenset({DB}))}
+    early = common.commit(Catalog(hosts=hosts, sizes={"db": 2048}), "early", 1.0)
+    late = common.commit(Catalog(hosts={NAME: Host(chap=Account("late", "secret"))}, sizes={"db": 1024}), "late", 2.0)
+    expected = {NAME: "chap = Account(early)", "gone": "volume db"}
+    assert early.describe_overridden(late) == late.describe_overridden(early) == expected
+    merged = early.merge(late)
+    assert merged.catalog.sizes == {"db": 2048} and merged == late.merge(early) == late.merge(merged)
+    assert not common.describe_overridden(late) and not early.describe_overridden(merged)
