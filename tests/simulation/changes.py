@@ -19,19 +19,18 @@ from tests.simulation.pairctl_operator import PairctlOperator
 from tests.simulation.sites import Sites
 
 _RETRY_SECONDS = 0.3
+_FAULT_WAIT_SECONDS = 12.0
 _FIRST_LEFTOVER = 1 << 40
 """A write number that no host uses."""
 
 
-async def _edit_files(
-    sites: Sites, edit: Callable[[SimulatedArray], None], lags: tuple[float, ...] = (0.0, 0.3, 4.0, 4.0)
-) -> None:
+async def _edit_files(sites: Sites, edit: Callable[[SimulatedArray], None]) -> None:
     async def edit_and_reload(array: SimulatedArray, delay: float) -> None:
         await asyncio.sleep(delay)
         edit(array)
         await array.reload()
 
-    delays = sites.random.sample((0.0, sites.random.choice(lags)), 2)
+    delays = sites.random.sample((0.0, sites.random.choice((0.0, 0.3, 4.0, 4.0))), 2)
     await asyncio.gather(*map(edit_and_reload, sites.arrays, delays))
 
 
@@ -44,29 +43,33 @@ async def grow_volumes(sites: Sites) -> None:
         is_uneven = sites.features.is_stretched and not sites.features.grows_alone
         array.sizes[DATA] += added if is_uneven else REGION_BYTES
 
-    if not sites.features.grows_alone:
-        await _edit_files(sites, enlarge)
-        return
+    await (_grow_alone if sites.features.grows_alone else _edit_files)(sites, enlarge)
+
+
+async def _grow_alone(sites: Sites, enlarge: Callable[[SimulatedArray], None]) -> None:
+    """Enlarge first the array that a fault leaves alone. Both arrays keep trying to grow the pair alone."""
     size_bytes = sites.arrays[0].sizes[DATA] + REGION_BYTES
 
-    async def grow_alone(array: Array) -> None:
+    def is_alone(array: SimulatedArray) -> bool:
+        return DATA in array.controls and array.controls[DATA].growth.can_grow_alone
+
+    async def grow(array: Array) -> None:
         if (volume := array.volumes.get(DATA)) is not None and (control := volume.control) is not None:
             before = control.replica.record.grown_bytes
             with suppress(VolumeError):
                 await control.growth.grow_alone(size_bytes)
             sites.journal.outcomes["growth alone"] += control.replica.record.grown_bytes > before
 
-    async def repeat_command() -> None:
-        while True:
-            for array in sites.arrays:
-                array.run_in_array(grow_alone)
+    deadline = sites.loop.time() + _FAULT_WAIT_SECONDS
+    while sites.loop.time() < deadline and not any(map(is_alone, sites.arrays)):  # noqa: ASYNC110 (time is virtual)
+        await asyncio.sleep(0.05)
+    for array in sorted(sites.arrays, key=is_alone, reverse=True):
+        enlarge(array)
+        await array.reload()
+        for _ in range(sites.random.choice((1, 10, 30))):
+            for each in sites.arrays:
+                each.run_in_array(grow)
             await asyncio.sleep(_RETRY_SECONDS)
-
-    repeating = asyncio.create_task(repeat_command())
-    try:
-        await _edit_files(sites, enlarge, lags=(4.0, 12.0))
-    finally:
-        repeating.cancel()
 
 
 class Changes:
