@@ -18,8 +18,8 @@ _HINTS_BY_VERB = {
         " pair, with its reservations, on this array only"
     ),
     ("delete", Refusal.NOT_CONFIGURED): (
-        "; if its disk is lost, keep the pair and run pairctl volume replace {volume} --site {peer}. Otherwise use"
-        " --force to delete the pair, with its reservations, on this array only"
+        "; if its disk is lost, keep the pair and run the volume replace command that pairctl health shows. Otherwise"
+        " use --force to delete the pair, with its reservations, on this array only"
     ),
     ("resync", Refusal.IS_S_VOL): "; run this on the P-VOL's array, {peer}, or swap roles with -swaps",
     ("resync", Refusal.IS_P_VOL): "; run this on the S-VOL's array, {peer}, or swap roles with -swapp --peer",
@@ -96,7 +96,7 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
         peer = status.peer_site or status.peer_serial
-        return hint.format(peer=peer, peer_name=status.peer_name, name=name, volume=status.volume_name)
+        return hint.format(peer=peer, peer_name=status.peer_name, name=name)
     valid = f"; only the {_SIDE_LABELS[good]} at {_site_of(status, good)} is a valid source" if good else ""
     link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
     return f"{valid}; run {resync_hint(status, name)}{link}"

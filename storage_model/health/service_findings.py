@@ -115,10 +115,15 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     """Return the command that rebuilds the replica at ``site`` on a new disk."""
     argument = view.local.argument if site == view.site else view.link.peer_argument
     command = f"pairctl volume replace {view.volume.name} --site {argument}"
-    volume = view.volume if site == view.site else view.remote
+    volume, other, is_other_stale = view.remote, view.site, view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
+    if site == view.site:
+        volume, other = view.volume, view.peer
+        is_other_stale = view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED)
+    losses = ["the snapshots there"] if volume is not None and volume.has_snapshots else []
+    losses += [f"the writes that {other} lacks"] if is_other_stale else []
     condition = f"If the disk at {site} is lost"
-    if volume is not None and volume.has_snapshots:
-        condition, command = f"{condition}, and with it the snapshots there", f"{command} --force"
+    if losses:
+        condition, command = f"{condition}, and with it {' and '.join(losses)}", f"{command} --force"
     return (Fix(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", command),)
 
 

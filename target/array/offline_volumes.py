@@ -206,11 +206,14 @@ def _extend_to_groups(
 def _stored_status(
     name: str, volume: VolumeConfig, record: PairRecord, parameters: PairParameters, serial: str
 ) -> PairStatus:
+    flags = StatusFlag.CONFIGURED | (StatusFlag.QUORUM if parameters.quorum else StatusFlag.NONE)
+    if serial in record.ahead or record.committed.superseded == parameters.peer_serial:
+        flags |= StatusFlag.PEER_STALE
     return PairStatus(
         role=record.committed.role_at(serial),
         state=PairState.PSUE if record.state in MIRRORED_STATES else record.state,
         fence=record.committed.effective_fence,
-        flags=StatusFlag.CONFIGURED | (StatusFlag.QUORUM if parameters.quorum else StatusFlag.NONE),
+        flags=flags,
         copy_percent=0,
         epoch=record.committed.epoch,
         ldev=volume.ldev,

@@ -489,8 +489,7 @@ def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: 
     A truncated replica is also marked as rolled back, because the lost part would read as zeros if an operator extended
     the file again.
     """
-    command = f"pairctl volume replace {pair.volume} --site {array.site or array.serial}"
-    rebuild = f"rebuild it from {array.site_names.peer}: {command}"
+    rebuild = f"rebuild it from {array.site_names.peer} with the volume replace command that pairctl health shows"
     if not path.exists() and not is_missing_device(path):
         raise UserError(
             f"volume file {path} is missing; it holds this site's replica of pair {pair.name}",

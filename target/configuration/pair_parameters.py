@@ -138,8 +138,7 @@ def check_backing_store(
     if stored is not None and size_bytes < stored.parameters.size_bytes:
         raise UserError(
             f"{where} has {size_bytes} bytes, but pair {name} was created with {stored.parameters.size_bytes}",
-            fix=f"restore the complete original file, or run pairctl volume replace {volume.name} --site"
-            f" {config.site or config.serial}",
+            fix="restore the complete original file, or run the volume replace command that pairctl health shows",
         )
     for other_name, other in stored_pairs.items():
         if volume_id and other.parameters.volume == volume_id and other_name != name:

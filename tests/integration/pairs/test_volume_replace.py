@@ -168,7 +168,7 @@ async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Pat
         for name in ("data", "log"):
             (a.state / f"{name}.vol").unlink()
         await a.start()
-        assert f"pairctl volume replace data --site {SERIALS['a']}" in a.log
+        assert "the volume replace command that pairctl health shows" in a.log
         await wait_until(lambda: "is up" in a.log.rpartition("is missing")[2], what="the link")
         with pytest.raises(UserError, match="replace that one next"):
             await replace(b, a)

@@ -171,6 +171,15 @@ def test_new_disk_is_suggested_only_for_the_time_when_the_peer_is_connected() ->
     assert "  If the disk at paris is lost, once berlin is connected: pairctl volume replace db --site paris" in lines
 
 
+def test_new_disk_for_the_only_current_replica_names_the_loss_and_has_force() -> None:
+    status = replace(SUSPENDED, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_STALE)
+    lines = format_health(evaluate(with_volume(PARIS, replace(DB, service=Service.OFFLINE)), status=status))
+    assert any(
+        each.endswith("and with it the writes that berlin lacks: pairctl volume replace db --site paris --force")
+        for each in lines
+    )
+
+
 def test_stalled_replica_gets_a_new_disk_instead_of_a_resync() -> None:
     status = replace(SUSPENDED, flags=MIRRORED.flags | StatusFlag.PEER_STALE)
     health = evaluate(peer=with_volume(BERLIN, replace(DB, disk=DiskState.STALLED)), status=status)
