@@ -29,6 +29,12 @@ class SpaceNeed(Message, frozen=True):
     site: str
     path: str
     size_bytes: Unsigned
+    reserve_bytes: Unsigned = 0
+    """The part of ``size_bytes`` that must stay free, so that snapshots stay valid."""
+
+    def format_size(self) -> str:
+        reserve = f" (including a reserve of {format_bytes(self.reserve_bytes)})" if self.reserve_bytes else ""
+        return format_bytes(self.size_bytes) + reserve
 
 
 class Plan(Message, frozen=True):
@@ -56,7 +62,7 @@ class Plan(Message, frozen=True):
     def format(self, *, is_confirmed: bool) -> str:
         """Return the output of ``--dry-run``. ``is_confirmed`` is whether the command line accepts the losses."""
         lines = [f"would {action}" for action in self.actions]
-        lines += [f"needs {format_bytes(need.size_bytes)} for {need.path} at {need.site}" for need in self.space]
+        lines += [f"needs {need.format_size()} for {need.path} at {need.site}" for need in self.space]
         lines += [f"LOSS: {loss.text}" for loss in self.losses]
         outcome = "dry run: nothing was changed" + (
             "; the command needs --force" if self.losses and not is_confirmed else ""

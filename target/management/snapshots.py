@@ -169,7 +169,8 @@ async def list_space_needs(
     for name, size_bytes in sizes.items():
         if size_bytes and (files := context.array.volumes[name].side_files) is not None:
             device, reserve_bytes = await files.measure_reserve()
-            need = needs.get(device) or SpaceNeed(context.site, str(files.directory), reserve_bytes * leaves_reserve)
+            reserve_bytes *= leaves_reserve
+            need = needs.get(device) or SpaceNeed(context.site, str(files.directory), reserve_bytes, reserve_bytes)
             needs[device] = replace(need, size_bytes=need.size_bytes + size_bytes)
     return tuple(needs.values())
 

@@ -30,7 +30,7 @@ class SpaceLedger:
             free_bytes = max(0, free_bytes - self._reserved_bytes[device])
             if need.size_bytes > free_bytes:
                 raise UserError(
-                    f"not enough space for {need.path}: the command needs {format_bytes(need.size_bytes)},"
+                    f"not enough space for {need.path}: the command needs {need.format_size()},"
                     f" and {format_bytes(free_bytes)} is free",
                     fix="free space in that file system, and repeat the command",
                 )
