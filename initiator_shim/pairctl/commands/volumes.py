@@ -113,7 +113,9 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
 
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
-    parser.add_argument("--erase", action="store_true", help="also delete the volume's files (default: keep them)")
+    parser.add_argument(
+        "--erase", action="store_true", help="also delete the volume's files; any other loss still needs --force"
+    )
 
 
 def _format_removed(result: VolumeRemoveResult) -> str:

@@ -75,8 +75,9 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
 
     with pytest.raises(UserError, match=r"volume db is reserved or registered by iqn\."):
         await remove(b, "db", force=True)
-    with pytest.raises(UserError, match=r"iqn\..* loses volume log at .*, which it is using"):
-        await remove(a, "log")
+    for erase in (False, True):
+        with pytest.raises(UserError, match=r"iqn\..* loses volume log at .*, which it is using"):
+            await remove(a, "log", erase=erase)
     kept = [Path(site["file"]) for site in (await remove(a, "log", force=True))["sites"]]
     assert [file.read_bytes()[:BLOCK] for file in kept] == [DATA, DATA]
     assert (await remove(b, "log"))["sites"] == []
