@@ -27,6 +27,7 @@ STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds t
 FIRST_CONNECTION_SECONDS = 5.0
 PROGRESS_SECONDS = 2.0  # the interval between the progress lines of a long command
 PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
+MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.005, 0.1
 LOCK, UNLOCK, STEP = "lock", "unlock", "step"
 """The RPC methods of the management service."""
 
@@ -267,6 +268,31 @@ class Context:
             await acquire
         finally:
             timer.cancel()
+
+
+class Wait:
+    """A command's wait for a state that has no event. It paces the polls and the progress lines."""
+
+    def __init__(self, context: Context) -> None:
+        self._progress, self._clock = context.progress, asyncio.get_running_loop().time
+        self._advanced_at = self._reported_at = self._clock()
+        self._delay_seconds = MIN_POLL_SECONDS
+
+    @property
+    def idle_seconds(self) -> float:
+        """The time since the last :meth:`pause` that ``has_advanced``, or else since the start."""
+        return self._clock() - self._advanced_at
+
+    async def pause(self, text: str, *, has_advanced: bool = False) -> None:
+        """Sleep until the next poll. If a progress line is due, send ``text`` to the operator."""
+        now = self._clock()
+        if has_advanced:
+            self._advanced_at = now
+        if now - self._reported_at >= PROGRESS_SECONDS:
+            self._reported_at = now
+            self._progress(text)
+        await asyncio.sleep(self._delay_seconds)
+        self._delay_seconds = min(self._delay_seconds + MIN_POLL_SECONDS, MAX_POLL_SECONDS)
 
 
 Site: TypeAlias = Context | PeerSession

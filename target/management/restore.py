@@ -1,6 +1,5 @@
 """The command ``snapshot restore``: its plan, its abort, and the wait for the pairs. [IO]"""
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -18,9 +17,9 @@ from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
 from storage_model.snapshot import RestoreSize, SnapshotKind, SnapshotRecord, SnapshotState
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
-from target.array.snapshots.pairs import POLL_SECONDS, SETTLE_SECONDS, RestoredPairs
+from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.management.context import Context, PeerUnavailable, handles, is_link_trusted, step
+from target.management.context import Context, PeerUnavailable, Wait, handles, is_link_trusted, step
 from target.management.snapshots import (
     check_disks_respond,
     check_names,
@@ -255,22 +254,14 @@ async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
         is_armed = all(each.is_armed and each.record.pending_restore is None for each in armed)
         return is_armed and all(each.state is PairState.PAIR for each in replicas if each not in armed)
 
-    async def wait() -> bool:
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + SETTLE_SECONDS
-        while not is_settled():
-            if any(each.state is PairState.COPY for each in replicas):
-                deadline = clock() + SETTLE_SECONDS
-            elif clock() > deadline or not replicas[0].is_connected:
-                return False
-            await asyncio.sleep(POLL_SECONDS)
-        return True
-
-    def describe() -> str:
+    wait = Wait(context)
+    while not is_settled():
+        is_copying = any(each.state is PairState.COPY for each in replicas)
+        if not is_copying and (wait.idle_seconds > SETTLE_SECONDS or not replicas[0].is_connected):
+            return False
         left_bytes = sum(build_pair_status(each).differing_bytes for each in replicas)
-        return f"resyncing the pairs: {format_bytes(left_bytes)} left"
-
-    return await report_while(context, wait(), describe)
+        await wait.pause(f"resyncing the pairs: {format_bytes(left_bytes)} left", has_advanced=is_copying)
+    return True
 
 
 @step("snapshot.swap")

@@ -1,6 +1,5 @@
 """A command's change of the catalog: lock the sites, merge, commit, and wait for the reconcilers. [IO]"""
 
-import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -11,12 +10,11 @@ from storage_model.management.catalog import Catalog, Host, VolumeEntry
 from target.management.catalog.host_drop_in import HOSTS_DROP_IN
 from target.management.catalog.revocations import publish_outline
 from target.management.catalog.shared import CATALOG_FILE, HOSTS, Progress
-from target.management.context import PROGRESS_SECONDS, Context, PeerSession, PeerUnavailable, Site
+from target.management.context import Context, PeerSession, PeerUnavailable, Site, Wait
 from target.replication.link.interface import LinkDown
 from target.replication.witness.registers import StoreUnreachable
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
-POLL_SECONDS = 0.01
 APPLY_SECONDS = 60.0
 """The time for which a command waits for the reconcilers, and holds its locks meanwhile."""
 
@@ -78,15 +76,12 @@ class CatalogChange:
             await self._wait((name_volume(name),), until=lambda: name not in self.catalog.volumes)
 
     async def _wait(self, subjects: tuple[str, ...], until: Callable[[], bool] = lambda: True) -> None:
-        clock = asyncio.get_running_loop().time
-        started_at = clock()
+        wait = Wait(self.context)
         while (site := self._find_busy_site(subjects)) or not until():
             text = f"waiting for {site or self.context.site} to apply the change"
-            if clock() > started_at + APPLY_SECONDS:
+            if wait.idle_seconds > APPLY_SECONDS:
                 raise Unfinished(f"timed out {text}", fix="it completes by itself; see pairctl health")
-            if clock() > started_at + PROGRESS_SECONDS:
-                self.context.progress(text)
-            await asyncio.sleep(POLL_SECONDS)
+            await wait.pause(text)
 
     def _find_busy_site(self, subjects: tuple[str, ...]) -> str:
         """Return a site that has not applied ``subjects`` yet, or "". Raises the errors of :meth:`commit`."""

@@ -1,9 +1,7 @@
 """The command ``volume add``, which creates a local volume, or enters a replicated one into the catalog. [IO]"""
 
-import asyncio
 import os
 import re
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -27,7 +25,7 @@ from target.configuration.volumes import MAX_LUN, Pending, check_name
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import probe_file_data
-from target.management.context import PROGRESS_SECONDS, Context, handles, require_trusted_link, step
+from target.management.context import Context, Wait, handles, require_trusted_link, step
 from target.management.space import list_store_needs, measure_allocation
 from target.management.volume.facts import (
     InspectedSite,
@@ -46,7 +44,6 @@ from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
 
-POLL_SECONDS = 0.02
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
 _LINUX_WWID = re.compile(r"3(6[0-9a-f]{31}|[235][0-9a-f]{15})")  # "3", then an NAA designator (SPC-4 7.8.6.6)
@@ -481,23 +478,20 @@ def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[
 
 async def wait_until_protected(context: Context, result: VolumeResult) -> VolumeResult:
     """Wait for the initial copy and, for a stretched pair, its arbiter. Add the state, and a warning if it stays."""
-    waiting_since = reported_at = time.monotonic()
+    wait = Wait(context)
     while True:
         if (control := open_volume(context, result.name).control) is None:
             raise UserError(f"volume {result.name} has been removed or unpaired by another command")
-        replica, now = control.replica, time.monotonic()
+        replica = control.replica
         warning, patience_seconds = _assess(context, replica)
-        if replica.state is PairState.COPY and replica.is_connected:
-            waiting_since = now
-        if not warning or now - waiting_since >= patience_seconds:
+        is_copying = replica.state is PairState.COPY and replica.is_connected
+        if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
             is_protected = replica.protection is Protection.PROTECTED
             return replace(result, state=replica.state.name, is_protected=is_protected, warning=warning)
-        if now - reported_at >= PROGRESS_SECONDS:
-            text, reported_at = f"waiting: {replica.protection.describe(replica.sites.peer)}", now
-            if replica.state is not PairState.PAIR:
-                text = f"{replica.state.name}: {build_pair_status(replica).copy_percent}% in sync"
-            context.progress(text)
-        await asyncio.sleep(POLL_SECONDS)
+        text = f"waiting: {replica.protection.describe(replica.sites.peer)}"
+        if replica.state is not PairState.PAIR:
+            text = f"{replica.state.name}: {build_pair_status(replica).copy_percent}% in sync"
+        await wait.pause(text, has_advanced=is_copying)
 
 
 def _assess(context: Context, replica: Replica) -> tuple[str, float]:

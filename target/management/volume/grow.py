@@ -20,14 +20,13 @@ from storage_model.protocol.pair_status import StatusFlag
 from target.configuration.pair_parameters import check_sizes
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.volume_drop_in import VolumeDropIn
-from target.management.context import PROGRESS_SECONDS, Context, Site, handles, step
+from target.management.context import Context, Site, Wait, handles, step
 from target.management.space import list_store_needs
 from target.management.volume.facts import open_volume
 from target.replication.control.control import PairControl
 from target.replication.control.growth import RETRY_SECONDS
 from target.replication.data_path.status_report import build_pair_status
 
-POLL_SECONDS = 0.05
 SUSPENDED_TIMEOUT_SECONDS = 30.0
 """How long the command waits for the automatic resync of a suspended pair."""
 _NEEDS_OPERATOR = StatusFlag.SPLIT_BRAIN | StatusFlag.ROLLED_BACK | StatusFlag.DISK_FAILED
@@ -148,7 +147,7 @@ def _choose_size(facts: list[SizeFacts], wanted: int | None) -> int:
 async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size_bytes: int) -> None:
     """Wait until both sites serve ``size_bytes``. Raises UserError if the pair cannot grow at present."""
     name, request, clock = volume.name, _SizeRequest(pair=pair), asyncio.get_running_loop().time
-    report_at, deadline = clock() + PROGRESS_SECONDS, clock() + SUSPENDED_TIMEOUT_SECONDS
+    wait = Wait(context)
     retried_at = clock() + 2 * RETRY_SECONDS  # an earlier problem may have been fixed before this command
     pending = f"volume {name} has grown, but hosts do not see that yet"
     while True:
@@ -161,16 +160,13 @@ async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size
             return
         if (problem := local.problem or peer.problem) and clock() > retried_at:
             raise UserError(f"{pending}: {problem}")
-        if local.is_progressing and peer.is_progressing:
-            deadline = clock() + SUSPENDED_TIMEOUT_SECONDS
-        elif clock() > deadline:
+        is_progressing = local.is_progressing and peer.is_progressing
+        if not is_progressing and wait.idle_seconds > SUSPENDED_TIMEOUT_SECONDS:
             raise UserError(f"{pending}: pair {pair} grows after its resync", fix="see pairctl health")
-        if clock() >= report_at:
-            report_at, done = clock() + PROGRESS_SECONDS, max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
-            copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
-            waiting = f"waiting for the resync of pair {pair}, which is in {control.replica.state.name}"
-            context.progress(f"{name}: {copying if control.growth.is_possible else waiting}")
-        await asyncio.sleep(POLL_SECONDS)
+        done = max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
+        copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
+        waiting = f"waiting for the resync of pair {pair}, which is in {control.replica.state.name}"
+        await wait.pause(f"{name}: {copying if control.growth.is_possible else waiting}", has_advanced=is_progressing)
 
 
 def _require_volume(context: Context, request: _SizeRequest) -> VolumeDropIn:

@@ -30,7 +30,7 @@ from target.configuration.schema import Document
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.catalog.volume_drop_in import probe_file_data
-from target.management.context import PROGRESS_SECONDS, Context, Site, handles, require_trusted_link, step
+from target.management.context import Context, Site, Wait, handles, require_trusted_link, step
 from target.management.snapshots import list_abort_losses
 from target.management.space import list_store_needs
 from target.management.volume.accept import (
@@ -63,7 +63,6 @@ MAX_GENERATED_NAMES = 1000
 
 log = logging.getLogger("pairvol.management")
 
-POLL_SECONDS = 0.1
 CATCH_UP_SECONDS = 5.0
 SETTLE_SECONDS = 10.0
 """The time to wait for the start of the copy to show at this site, and for the arbiter after the copy."""
@@ -239,12 +238,11 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
 
     Waits briefly for the automatic resync that follows a restart.
     """
-    array, loop = context.array, asyncio.get_running_loop()
-    deadline, peer = loop.time() + CATCH_UP_SECONDS, array.config.peer_site_name
+    array, peer, wait = context.array, context.array.config.peer_site_name, Wait(context)
     while True:
         control = _find_control(context, name)
         replica = None if control is None else control.replica
-        is_final = replica is None or replica.state is PairState.PSUS or loop.time() > deadline
+        is_final = replica is None or replica.state is PairState.PSUS or wait.idle_seconds > CATCH_UP_SECONDS
         try:
             defect = await context.peer.run(check_source, _PairRequest(name))
             if replica is not None and must_settle:
@@ -258,7 +256,7 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
                 losses.append(Loss(LossKind.DATA, f"pair {name} keeps only the replica at {peer}, which {defect}"))
             if is_final or not losses:
                 return losses
-        await asyncio.sleep(POLL_SECONDS)
+        await wait.pause(f"waiting for the resync of pair {name}")
 
 
 async def _is_store_intact(store: BackingStore) -> bool:
@@ -409,23 +407,20 @@ async def _switch(context: Context, move: _Move) -> None:
 
 async def _wait_for_copy(context: Context, name: str) -> PairControl:
     """Report the progress of the pair's copy until it has ended. Raises UserError if a fault suspends the pair."""
-    loop = asyncio.get_running_loop()
-    report_at = copied_at = loop.time()
+    wait = Wait(context)
     while True:
         control = _require_control(context, name)
-        status, now = build_pair_status(control.replica), loop.time()
-        if control.replica.state is PairState.COPY:
-            copied_at = now
-            if now >= report_at and status.is_progress_known:
-                context.progress(f"{name}: copying, {status.copy_percent}% done")
-                report_at = now + PROGRESS_SECONDS
-        elif status.state in (PairState.PAIR, PairState.PSUS) and not control.replica.record.rolled_back:
-            return control
-        elif now > copied_at + SETTLE_SECONDS:
-            if control.replica.state is PairState.PAIR:
+        status, is_copying = build_pair_status(control.replica), control.replica.state is PairState.COPY
+        if not is_copying:
+            if status.state in (PairState.PAIR, PairState.PSUS) and not control.replica.record.rolled_back:
                 return control
-            raise UserError(f"pair {name} was suspended before the copy ended", fix="see pairctl health for the cause")
-        await asyncio.sleep(POLL_SECONDS)
+            if wait.idle_seconds > SETTLE_SECONDS:
+                if control.replica.state is PairState.PAIR:
+                    return control
+                problem = f"pair {name} was suspended before the copy ended"
+                raise UserError(problem, fix="see pairctl health for the cause")
+        done = f", {status.copy_percent}% done" if is_copying and status.is_progress_known else ""
+        await wait.pause(f"{name}: copying{done}", has_advanced=is_copying)
 
 
 async def _arm(control: PairControl) -> None:
