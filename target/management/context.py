@@ -6,7 +6,7 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
-from typing import Generic, Protocol, TypeAlias, get_type_hints
+from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import UserError
 from storage_model.formats import Message, from_json_value, to_json_value
@@ -22,6 +22,9 @@ from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 from target.state.drop_in_store import DropInChanges
 
+if TYPE_CHECKING:
+    from target.array.peer import Peer
+
 QUERY_TIMEOUT_SECONDS = 3.0
 STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks
 FIRST_CONNECTION_SECONDS = 5.0
@@ -34,6 +37,13 @@ LOCK, UNLOCK, STEP = "lock", "unlock", "step"
 
 class PeerUnavailable(UserError):
     """The peer is not connected, or the link was lost during a command."""
+
+
+def require_second_site(array: Array) -> "Peer":
+    """Return the array's peer, which need not be connected. Raises PeerUnavailable if it has none."""
+    if array.peer is None:
+        raise PeerUnavailable("this array has no second site", fix="add one with pairvol token, or with [remote_copy]")
+    return array.peer
 
 
 def is_link_trusted(array: Array) -> bool:
@@ -247,14 +257,9 @@ class Context:
                 await asyncio.sleep(0.05)
 
     def _require_peer(self) -> RpcConnection:
-        peer = self.array.peer
-        if peer is None:
-            raise PeerUnavailable(
-                "this array has no second site", fix="add one with pairvol join, or with [remote_copy]"
-            )
-        if peer.rpc is None:
+        if (connection := require_second_site(self.array).rpc) is None:
             raise self._not_connected()
-        return peer.rpc
+        return connection
 
     def _not_connected(self) -> PeerUnavailable:
         site = self.array.config.peer_site_name

@@ -39,7 +39,7 @@ from storage_model.options.address import Address, is_wildcard_address, split_ad
 from storage_model.pair.states import FenceLevel, PairState
 from target.array.peer import Peer
 from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
-from target.management.context import Context, PeerSession, PeerUnavailable, Site, handles, step
+from target.management.context import Context, PeerSession, PeerUnavailable, Site, handles, require_second_site, step
 from target.management.greeting import fetch_greeting, format_fingerprint
 from target.replication.control.first_contact import Hold
 from target.replication.link.tls import LinkTls, generate_certificate, is_self_signed
@@ -82,9 +82,8 @@ class _Offer(_Attempt, frozen=True):
 
 def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
     """Return the array's peer and the settings of the link. Raises UserError if there is none."""
-    peer, config = context.array.peer, context.array.config.remote_copy
-    if peer is None or config is None:
-        raise UserError("this array has no second site", fix="add one with pairvol join, or with [remote_copy]")
+    peer, config = require_second_site(context.array), context.array.config.remote_copy
+    assert config is not None
     return peer, config
 
 

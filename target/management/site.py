@@ -15,7 +15,7 @@ from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
 from target.array.peer import Peer
 from target.configuration.config import ArrayConfig
 from target.configuration.schema import Document
-from target.management.context import Context, handles
+from target.management.context import Context, handles, require_second_site
 from target.management.grants import replace_admin_secret
 from target.management.link import (
     GENERATED_FILES,
@@ -109,8 +109,7 @@ def _prepare_next_join(directory: SiteDirectory, link: Document) -> None:
 
 def _require_other_site(context: Context, name: str) -> Peer:
     """Return the peer. Raises UserError unless ``name`` is its name or serial number."""
-    if (peer := context.array.peer) is None:
-        raise UserError(f"{context.site} has no second site", fix="to add one, run pairvol token")
+    peer = require_second_site(context.array)
     if is_this_site(context, name):
         raise UserError(f"{name} is this site", fix=f"run the command at the site that remains, {peer.sites.peer}")
     return peer
