@@ -50,6 +50,14 @@ class DiskState(StrEnum):
     """The disk has lost acknowledged writes."""
 
 
+class VolumeVerb(StrEnum):
+    """The ``pairctl volume`` commands that hide a volume until they have finished."""
+
+    ADD = "add"
+    SET = "set"
+    REMOVE = "remove"
+
+
 class VolumeFacts(Message, frozen=True):
     """One volume. ``pair`` is the name of its pair, or "" if none is configured."""
 
@@ -73,8 +81,8 @@ class VolumeFacts(Message, frozen=True):
     growth_problem: str = ""
     """The reason why the pair cannot grow, although both of its volumes have."""
     stale_lun_sessions: int = 0
-    unfinished_command: str = ""
-    """``add``, ``set`` or ``remove`` while that ``pairctl volume`` command hides the volume from hosts."""
+    unfinished_command: VolumeVerb | None = None
+    """The command that hides the volume from hosts."""
     image_problem: str = ""
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
     restore_command: str = ""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from storage_model.health.facts import CauseKind, DiskState, Service
+from storage_model.health.facts import CauseKind, DiskState, Service, VolumeVerb
 from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import list_stalled_sites, suggest_replacement
 from storage_model.health.snapshot_findings import check_resync_image
@@ -69,7 +69,7 @@ def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
     if verb := view.volume.unfinished_command or (view.remote and view.remote.unfinished_command):
         name = view.volume.name
         fixes = [Fix("If that lasts, repeat it, or run", f"pairctl volume remove {name}")]
-        if verb == "set":  # the volume is in use, and has lost its mode and its group with its pair
+        if verb is VolumeVerb.SET:  # the volume is in use, and has lost its mode and its group with its pair
             modes = ("active/active", "stretched"), ("active/passive", "replicated")
             fixes = [Fix(f"To make it {text}", f"pairctl volume set {name} --{mode}") for text, mode in modes]
         yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairctl volume {verb} has not finished", "", *fixes)

@@ -370,7 +370,7 @@ class HealthMonitor:
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_lun_sessions=_count_stale_hosts(unit),
-            unfinished_command="" if config.pending is None or has_catalog_problem else config.pending.command,
+            unfinished_command=None if config.pending is None or has_catalog_problem else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
             restore_command="" if restore is None else f"pairctl snapshot restore {restore.scope} {restore.name}",

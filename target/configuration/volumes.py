@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta, field
 
 from storage_model.errors import UserError
+from storage_model.health.facts import VolumeVerb
 from target.configuration.schema import (
     FILE_ONLY,
     RELOADABLE,
@@ -40,9 +41,8 @@ class Pending(Enum):
     REMOVE = "remove"
 
     @property
-    def command(self) -> str:
-        """The verb of the ``pairctl volume`` command."""
-        return {Pending.REMOVE: "remove", Pending.REPLACE: "set"}.get(self, "add")
+    def command(self) -> VolumeVerb:
+        return {Pending.REMOVE: VolumeVerb.REMOVE, Pending.REPLACE: VolumeVerb.SET}.get(self, VolumeVerb.ADD)
 
 
 def check_name(text: str, where: str) -> str:
