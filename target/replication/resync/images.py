@@ -323,10 +323,13 @@ class ResyncImages:
 
         fresh = list(filter(lacks_image, targets))
         members = [each for each in fresh if each.is_member]
-        images = [[each] for each in fresh if not each.is_member]  # a joining pair fails over alone
-        if members:
-            others = filter(lacks_image, self._replicas.members)
-            images.insert(0, [each for each in others if any(belongs_with(each, target) for target in members)])
+        others = filter(lacks_image, self._replicas.members)
+        shared = [each for each in others if any(belongs_with(each, target) for target in members)]
+        if len(shared) < len(self._replicas.members):  # a quorum volume must not roll back a part of the data volumes
+            shared = [each for each in shared if not each.identity.is_quorum]
+        images = [[each] for each in fresh if each not in shared]  # also a joining pair, which fails over alone
+        if any(each in fresh for each in shared):
+            images.insert(0, shared)
         is_claim = any(
             value.owner not in (None, self._replicas[name].record.committed.owner) for name, value in epochs.items()
         )

@@ -26,6 +26,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyControl
+from target.replication.resync.copy_task import CopyTask
 from target.replication.resync.images import describe_inconsistency
 from target.scsi.commands import provisioning
 from target.scsi.unit.task import ScsiTask
@@ -230,6 +231,41 @@ async def test_replica_that_is_taken_over_to_serve_hosts_leaves_the_image(sites:
     assert await sites.b.members["data"].read(0) == "new"
     assert image_states(sites.b) == {"data": None, "log": ImageState.KEPT}
     assert list(sites.b.catalog.records) == [(1, "log")]
+
+
+@pytest.mark.parametrize("is_whole_group", [True, False])
+async def test_unfinished_copy_of_quorum_volume_rolls_back_all_data_volumes_or_none(
+    monkeypatch: pytest.MonkeyPatch, is_whole_group: bool
+) -> None:
+    """Found by the simulator: the takeover restored "log", but not "data", which the claim did not have to swap."""
+    run = CopyTask.run
+
+    async def stall_quorum(task: CopyTask) -> bool:
+        if task._replica.identity.is_quorum:
+            await asyncio.Event().wait()
+        return await run(task)
+
+    async with Sites({"data": False, "log": False, "quorum": True}) as sites:
+        data, log, quorum = sites.b.members.values()
+        await sites.mirror()
+        for pair in PAIRS:
+            await sites.a.members[pair].write(0, "old")
+        if not is_whole_group:
+            await data.do(PairVerb.SPLIT)
+            await data.do(PairVerb.SWAP_RESYNC)
+            await sites.until(PairState.PAIR)
+        await quorum.do(PairVerb.SPLIT)
+        monkeypatch.setattr(CopyTask, "run", stall_quorum)
+        await quorum.claim()
+        await sites.quiet()
+        assert [each.replica.state for each in (data, log, quorum)] == [PairState.PAIR, PairState.PAIR, PairState.COPY]
+        for member in (log, data):
+            await member.write(0, "new")
+        await sites.disconnect()
+        await quorum.do(PairVerb.TAKEOVER)
+        await sites.quiet()
+        assert quorum.replica.record.has_restored(sites.b.serial)
+        assert {data.stored(0), log.stored(0)} == {"old" if is_whole_group else "new"}
 
 
 async def test_snapshot_from_a_crash_before_the_commit_is_deleted(sites: Sites) -> None:
