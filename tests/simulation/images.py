@@ -50,7 +50,7 @@ class _Replica:
     is_exempt: bool = True
     is_incomplete_accepted: bool = False
     fault_count: int = 0
-    """The array's number of storage faults when the replica last reached PAIR."""
+    """The array's number of storage faults when the replica last reached PAIR without lost writes."""
     imaged: tuple[int, ...] = ()
     """The durable contents at ``imaged_at``, when the replica last went from having no resync image to having one."""
     imaged_at: float = 0.0
@@ -188,7 +188,9 @@ class Images:
             self._exempt(replica, reason)
         if record.state is PairState.PAIR and before.state in (PairState.SMPL, PairState.COPY):
             replica.is_exempt = replica.is_incomplete_accepted = False
-            replica.has_been_in_pair, replica.fault_count = True, array.storage_fault_count
+            replica.has_been_in_pair = True
+            if not array.disk.volumes[replica.pair].has_lost_writes:  # a flush can fail while PAIR is being saved
+                replica.fault_count = array.storage_fault_count
         elif replica.is_exempt and is_new_epoch and record.state is PairState.COPY and replica.is_source:
             replica.is_exempt, self._since[replica.pair] = False, now
         if record.image and record.image != before.image and was_consistent:

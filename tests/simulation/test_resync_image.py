@@ -1,9 +1,12 @@
 """A stretched group loses the source's site during a resync, with a power loss at each step of the target (I12)."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 
+from storage_model.volume import VolumeError
+from target.replication.replica.replica import Replica
 from tests.simulation.features import DATA, LOG, Features
 from tests.simulation.interrupted_resync import InterruptedResync
 from tests.simulation.run import Result
@@ -77,3 +80,32 @@ def test_source_gets_image_when_it_adopts_takeover_of_inconsistent_replica() -> 
     result = run(steps, is_full=True)
     assert not result.violations
     assert result.outcomes["no image: dropped after a fault"] == len(_PAIRS) and not result.outcomes["image restored"]
+
+
+def test_replica_whose_flush_fails_during_the_save_of_pair_needs_no_image(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fault precedes the durable PAIR, and the record of the lost writes follows it."""
+    save_copy_done = Replica.save_copy_done
+
+    async def script(cluster: StretchedCluster) -> None:
+        for host in cluster.hosts:
+            host.working = False
+        target = cluster.sites.arrays[1]
+
+        async def fail_flush_and_save(replica: Replica, epoch: int) -> bool:
+            if (replica.identity.serial, replica.identity.name) != (target.serial, DATA):
+                return await save_copy_done(replica, epoch)
+            monkeypatch.undo()
+            await replica.volume.write(0, await replica.volume.read(0, replica.volume.block_length))
+            target.disk.flush_fails = True
+            with suppress(VolumeError):
+                await replica.volume.flush()
+            is_in_pair = await save_copy_done(replica, epoch)
+            await replica.handle_disk_error(VolumeError("simulated"))
+            return is_in_pair
+
+        monkeypatch.setattr(Replica, "save_copy_done", fail_flush_and_save)
+        await InterruptedResync(cluster, target).diverge()
+
+    result = run_seed(_SEED, features=_FEATURES, script=script)
+    assert not result.violations
+    assert result.outcomes["no image: writes lost"] or result.outcomes["no image: dropped after a fault"]
