@@ -82,6 +82,8 @@ class Removal(Stored, frozen=True):
     """The site in ``kept_at`` that hides its volume from hosts, because a new pair will overwrite it."""
     alone_at: str = ""
     """The site that has ordered the removal without its peer. It does not wait for the peer, which erases nothing."""
+    source: str = ""
+    """The site whose data must outlive the pair. The removal is cancelled if that site loses the P-VOL or any data."""
 
 
 class VolumeEntry(Stored, frozen=True):

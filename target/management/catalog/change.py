@@ -71,9 +71,13 @@ class CatalogChange:
         await self.wait_for_removal(name)
 
     async def wait_for_removal(self, name: str) -> None:
-        """If the peer is connected and the volume ``name`` is being removed, wait until its name is free again."""
-        if self.peer is not None and (entry := self.catalog.volumes.get(name)) and entry.removal is not None:
-            await self._wait((name_volume(name),), until=lambda: name not in self.catalog.volumes)
+        """If the peer is connected and the volume ``name`` is being removed, wait until that ends or is cancelled."""
+
+        def has_ended() -> bool:
+            return (entry := self.catalog.volumes.get(name)) is None or entry.removal is None
+
+        if self.peer is not None and not has_ended():
+            await self._wait((name_volume(name),), until=has_ended)
 
     async def _wait(self, subjects: tuple[str, ...], until: Callable[[], bool] = lambda: True) -> None:
         wait = Wait(self.context)

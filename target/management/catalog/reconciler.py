@@ -11,7 +11,8 @@ A new volume takes these steps:
 3. Each site shows the volume to hosts, which therefore never see the S-VOL under a WWID of its own.
 
 A removal reverses them: both sites hide the volume, the pair's leader deletes the pair, and each site removes its
-drop-in. The entry then leaves the catalog. The reconciler never splits, resyncs or swaps a pair.
+drop-in. The entry then leaves the catalog. If a site is to keep the data, only that site deletes the pair, and a
+failover before that cancels the removal. The reconciler never splits, resyncs or swaps a pair.
 """
 
 import asyncio
@@ -27,6 +28,7 @@ from storage_model.management.catalog import Catalog, Creation, Removal, VolumeE
 from storage_model.management.catalog_version import CatalogVersion, Change
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
+from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb, Refusal
 from storage_model.protocol.management import Failure
@@ -63,6 +65,10 @@ def _list_overridden(catalog: Catalog) -> Iterator[OverriddenValue]:
     for entry, text in catalog.overridden.items():
         command = commands.get(entry, f"host {'add' if entry in catalog.hosts else 'remove'} {entry}")
         yield OverriddenValue(entry, text, f"pairctl {command}")
+
+
+def _is_current_p_vol(control: PairControl) -> bool:
+    return control.replica.role is PairRole.P_VOL and control.replica.current.data is DataState.UP_TO_DATE
 
 
 class Reconciler:
@@ -161,6 +167,9 @@ class Reconciler:
         is_adoptable = volume.config is not None and volume.origin is None and serial in entry.adopted_at
         if entry.removal is not None:
             is_ours = volume.origin == origin or (is_adoptable and volume.has_managed_pair)
+            if is_ours and self._has_lost_source(volume, entry.removal):
+                await self._cancel_removal(volume.name, entry)
+                return True
             return is_ours and await self._remove(volume, entry.removal)
         if is_adoptable:
             await volume.attach_pair(entry.settings, origin, should_hide=entry.creation.source != serial)
@@ -177,7 +186,9 @@ class Reconciler:
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
         # A new store stays hidden until the handshake has shown whether it has the data.
-        if control.replica.is_connected or volume.require().pending is Pending.REMOVE:
+        pending = volume.require().pending
+        was_removal_cancelled = pending is Pending.REMOVE or (pending is Pending.REPLACE and _is_current_p_vol(control))
+        if control.replica.is_connected or was_removal_cancelled:
             await volume.set_pending(None)
         return volume.require().pending is not None
 
@@ -206,13 +217,18 @@ class Reconciler:
         return progress is not None and name_volume(volume.name) not in progress.problems
 
     async def _change_pair(
-        self, control: PairControl, request: PairRequest, *, should_check_data: bool = False
+        self,
+        control: PairControl,
+        request: PairRequest,
+        precondition: Callable[[], bool] | None = None,
+        *,
+        should_check_data: bool = False,
     ) -> None:
         """Create or delete a pair. Return without a change if the refusal is transient."""
         try:
             if should_check_data:
                 await control.check_overwrite(request, _NO_HOST)
-            await control.request(request)
+            await control.request(request, precondition)
         except PairRefused as refused:
             # The peer may not have completed the handshake yet, or may just have deleted the pair.
             is_race = refused.refusal in (Refusal.NOT_CONFIGURED, Refusal.NOT_PAIRED)
@@ -221,6 +237,26 @@ class Reconciler:
                 raise UserError(f"cannot {verb} the pair: {reason}") from None
 
     # Removal
+
+    def _has_lost_source(self, volume: VolumeDropIn, removal: Removal) -> bool:
+        """Return True if the pair still exists, and the site ``removal.source`` no longer has the current P-VOL."""
+        control, peer = volume.control, self._array.peer
+        if not removal.source or control is None or peer is None:
+            return False
+        if control.replica.role is PairRole.SMPL or not control.replica.has_nothing_prepared:
+            return False
+        if removal.source == control.serial:  # without the peer, a cancellation could override the peer's own removal
+            return not _is_current_p_vol(control) and self._catalog.peer_progress is not None
+        may_be_deleted = bool(removal.alone_at) or peer.lacks_counterpart(volume.name)
+        return _is_current_p_vol(control) and not may_be_deleted
+
+    async def _cancel_removal(self, name: str, entry: VolumeEntry) -> None:
+        def cancel(catalog: Catalog) -> Catalog:
+            is_unchanged = catalog.volumes.get(name) == entry
+            return catalog.with_volume(name, replace(entry, removal=None)) if is_unchanged else catalog
+
+        log.warning("volume %s: volume set cancelled: the replica to keep is no longer the current primary", name)
+        await self._catalog.change(cancel)
 
     async def _remove(self, volume: VolumeDropIn, removal: Removal) -> bool:
         serial = self._array.config.serial
@@ -251,11 +287,17 @@ class Reconciler:
         """Delete the pair as its leader once the peer is ready, or alone if the peer has no part in it."""
         replica, peer = control.replica, self._array.peer
         assert peer is not None
+        is_source, progress = removal.source == control.serial, self._catalog.peer_progress
+        if is_source and not _is_current_p_vol(control):
+            return
+        if removal.source and not is_source and (progress is None or name_volume(volume.name) in progress.waiting):
+            return  # the source deletes the pair first
         is_abandoned = peer.lacks_counterpart(volume.name) or bool(control.pair.handshake.reject_reason)
         is_alone = removal.alone_at == control.serial or (is_abandoned and self._is_peer_ready(volume))
         if is_alone or (replica.is_leader and replica.is_connected and self._is_peer_ready(volume)):
             force = is_alone or bool(removal.dead_hosts or removal.alone_at)
-            await self._change_pair(control, PairRequest(PairVerb.DELETE, control.serial, force=force))
+            request = PairRequest(PairVerb.DELETE, control.serial, force=force)
+            await self._change_pair(control, request, partial(_is_current_p_vol, control) if is_source else None)
 
     async def _remove_leftover(self, volume: VolumeDropIn) -> bool:
         """Remove a volume that has left the catalog since this site's backup was taken. Its file is kept."""

@@ -173,6 +173,11 @@ async def _unpair(
             with suppress(UserError):
                 await change.commit(lambda catalog: catalog.with_volume(name, before), name_volume(name))
         raise
+    if (entry := change.catalog.volumes.get(name)) is not None and entry.removal is None:
+        raise UserError(
+            f"the primary replica of {name} has moved or failed during the command, so nothing was changed",
+            fix="see pairctl health",
+        )
 
 
 @handles(VOLUME_SET)
@@ -240,7 +245,7 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
         plan += await _plan_removal(site, volume, name)
     await change.context.present(plan + _plan_absent_peer(change, name))
     kept_at = tuple(site.facts.serial for site, volume in replicas if site is here or not volume.is_managed)
-    await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts))
+    await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, source=here.facts.serial))
 
 
 @step("volume.plan-overwriting", is_read_only=True)
@@ -289,11 +294,12 @@ async def _replicate_again(
     plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses)
     await context.present(plan + await target.site.run(plan_overwriting, VolumeRequest(name)))
     kept_at = source.facts.serial, target.facts.serial
+    removal = Removal(kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial, source=source.facts.serial)
     try:
-        await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial))
+        await _unpair(change, name, replicas, removal)
     except Unfinished as error:
         command = settings.format_set_command(name)
-        raise UserError(error.problem, fix=f"volume {name} is not replicated until you run {command}") from None
+        raise UserError(error.problem, fix=f"volume {name} may not be replicated until you run {command}") from None
     addition = await add.plan_addition(change, await inspect_sites(change.sites, name), name, settings)
     assert addition is not None, "the pair has just been deleted"
     await add.replicate(change, name, addition)

@@ -316,12 +316,15 @@ class PairControl:
         if change.reset is not None and reserve_update is not None:
             await self.pair.reserve_holder.on_reset(reserve_update)
 
-    async def request(self, request: PairRequest) -> int:
-        """Execute a pair-control command and return the resulting epoch. Raises PairRefused, also on timeout."""
+    async def request(self, request: PairRequest, precondition: Callable[[], bool] | None = None) -> int:
+        """Execute a pair-control command and return the resulting epoch. Raises PairRefused, also on timeout.
+
+        ``precondition`` is as for :meth:`Requests.request`, and does not apply to a claim.
+        """
         if self.before_resync is not None and request.good_side is not Side.NONE and request.claim is None:
             await self.before_resync(self, request)
         if request.claim is None or request.verb is PairVerb.RELEASE:
-            return await self.group.requests.request(self.replica.identity.name, request)
+            return await self.group.requests.request(self.replica.identity.name, request, precondition)
         return await self.quorum_owner.claim(request)
 
     async def check_overwrite(self, request: PairRequest, requester: ITNexus) -> None:

@@ -66,6 +66,10 @@ class _Change:
         """The affected pairs. They can change while the request waits, because pairs join and leave the group."""
         return [name for name, replica in self.scope.items() if replica is self.replica or self._affects(replica)]
 
+    def check_precondition(self) -> None:
+        if self.precondition is not None and not self.precondition():
+            raise PairRefused(Refusal.BUSY, "the precondition of the request no longer holds")
+
     def _affects(self, other: Replica) -> bool:
         """Return True if the request applies to another pair of the group. A failover leaves a joining pair behind."""
         verb = self.request.verb
@@ -289,6 +293,7 @@ class Requests:
         self._check_not_reserved(change, epochs)
         if not all(self._replicas[name].is_connected for name in epochs):
             if change.replica.is_standalone and change.request.verb is PairVerb.DELETE:
+                change.check_precondition()
                 alone = {name: _standalone_epoch(self._replicas[name], value) for name, value in epochs.items()}
                 with self._votes.make_irrevocable():
                     await self._votes.apply(alone, {})
@@ -367,6 +372,7 @@ class Requests:
         verb = change.request.verb
         if not self._is_forced(change):
             raise PairRefused(Refusal.BUSY, f"{self._replicas.sites.peer} has reconnected")
+        change.check_precondition()
         if verb is PairVerb.TAKEOVER:
             for name in change.names:
                 self._pairs[name].handshake.check_unreachable()
@@ -411,8 +417,7 @@ class Requests:
             if name not in names and (other.is_member or (other.is_joining and other.saving.pending_epoch)):
                 raise PairRefused(Refusal.BUSY, f"pair {name} is joining the group")
         _check_not_superseded(change.replica, change.request)
-        if change.precondition is not None and not change.precondition():
-            raise PairRefused(Refusal.BUSY, "the precondition of the request no longer holds")
+        change.check_precondition()
         if change.request.serial != change.replica.identity.serial:
             self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
         for name, value in epochs.items():

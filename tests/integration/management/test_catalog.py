@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from storage_model.management.catalog import Removal
+from storage_model.management.catalog_version import CatalogVersion
 from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
 from tests.support.pair_of_arrays import write_cdb
@@ -155,6 +158,40 @@ async def test_survivor_stops_replicating_and_the_returning_site_keeps_only_its_
     assert await describe(berlin, "wwid") == before and (paris.state / "db.img").read_bytes().startswith(DATA)
     assert (await berlin.manage("volume set", name="db", **SHOP))["is_protected"]
     assert await describe(berlin, "wwid") == await describe(paris, "wwid") == before
+
+
+@pytest.mark.parametrize("is_regrouped", [True, False], ids=["group", "local"])
+async def test_failover_cancels_a_volume_set_that_would_keep_the_stale_replica(
+    sites: ManagedSites, is_regrouped: bool
+) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    before, file = await describe(berlin, "wwid", "mode", "pending"), paris.state / "secrets/catalog.json"
+    await berlin.kill()
+
+    async def has_taken_over() -> bool:
+        return (await paris.status(0)).role is PairRole.P_VOL
+
+    await wait_until(has_taken_over, within=TIMEOUT_SECONDS)
+    await write(paris, 0)
+    await paris.stop()
+    # The command has committed its removal, and paris has hidden its replica, just before the loss of berlin.
+    version = CatalogVersion.decode(file.read_text())
+    entry = version.catalog.volumes["db"]
+    source = entry.creation.source
+    hidden = (str(int(source) + 1),) if is_regrouped else ()
+    removal = Removal((source, *hidden), hidden_at="".join(hidden), source=source)
+    file.write_text(version.commit(version.catalog.with_volume("db", replace(entry, removal=removal)), "0").encode())
+    drop_in, pending = paris.state / "config.d/volume-db.toml", "replace" if is_regrouped else "remove"
+    drop_in.write_text(drop_in.read_text().replace("[[volumes]]\n", f'[[volumes]]\npending = "{pending}"\n'))
+    await paris.start()
+
+    async def is_served() -> bool:
+        return await describe(paris, "wwid", "mode", "pending") == before
+
+    await wait_until(is_served, within=TIMEOUT_SECONDS)
+    await berlin.start()
+    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+    assert await is_served() and await describe(berlin, "wwid", "mode", "pending") == before
 
 
 async def test_failure_at_the_peer_takes_the_volume_back_and_health_reports_a_pending_change(
