@@ -42,6 +42,7 @@ from target.management.volume.facts import (
     list_replicas,
     open_volume,
 )
+from target.volumes.store_access import StoreUnresponsive
 
 
 class _RemovalRequest(Request, frozen=True):
@@ -62,6 +63,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         if not (replicas or entry or sites[0].facts.was_removed):
             guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
             raise UserError(f"there is no volume {name} at {context.site}{guess or '; see pairctl volume list'}")
+        await _check_disks(replicas, name)
         plan, dead_hosts = Plan(), list_dead_hosts(sites, name, replicas)
         for site, each in replicas:
             _check_managed(site, each, name, should_erase=request.erase)
@@ -94,6 +96,27 @@ def _check_managed(site: InspectedSite, volume: VolumeFacts, name: str, *, shoul
         )
     if volume.is_offline and volume.has_pair:
         raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairctl health")
+
+
+async def _check_disks(replicas: Sequence[tuple[InspectedSite, VolumeFacts]], name: str) -> None:
+    for site, volume in replicas:
+        if volume.is_paired:
+            await site.site.run(check_disk, VolumeRequest(name))
+
+
+@step("volume.check-disk", is_read_only=True)
+async def check_disk(context: Context, request: VolumeRequest) -> None:
+    """Raise UserError if the replica's disk hangs, because the deletion of its pair would wait for that disk."""
+    array = context.array
+    try:
+        await array.volumes.require(request.name).check_responds()
+    except StoreUnresponsive:
+        command = f"pairctl volume replace {request.name} --site {array.config.site or array.config.serial}"
+        is_connected = array.peer is not None and array.peer.rpc is not None
+        raise UserError(
+            f"volume {request.name}: disk I/O is stalled at {context.site}, so its pair cannot be deleted",
+            fix=f"repair the disk, or first run {command}" if is_connected else "see pairctl health",
+        ) from None
 
 
 async def _plan_removal(site: InspectedSite, volume: VolumeFacts, name: str, *, should_erase: bool = False) -> Plan:
@@ -234,6 +257,7 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
     replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
     (here, own), *others = replicas
     _check_source(here, own, name)
+    await _check_disks(replicas, name)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (
         Loss(LossKind.REDUNDANCY, f"volume {name} exists only at {here.facts.name}"),
@@ -276,6 +300,7 @@ async def _replicate_again(
     (source, p_vol), (target, s_vol) = replicas
     _check_source(source, p_vol, name)
     _check_managed(target, s_vol, name)
+    await _check_disks(replicas, name)
     add.check_names(context, sites, name, settings)
     add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
     dead_hosts = list_dead_hosts(sites, name, replicas)

@@ -2,7 +2,9 @@
 
 import os
 import shutil
-from collections.abc import AsyncIterator
+import signal
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -12,6 +14,7 @@ import pytest
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from scripts.harness.processes import ChildProcess
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.management.catalog import Removal
@@ -299,6 +302,30 @@ async def test_removal_deletes_the_snapshots_of_the_peer_only_with_force(sites: 
         await sites.berlin.manage("volume remove", name="db", erase=True)
     await sites.berlin.manage("volume remove", name="db", erase=True, force=True)
     assert not list(sites.paris.state.glob("db.img*")) and await is_healthy(sites.paris)
+
+
+async def test_removal_from_a_hung_disk_is_refused_until_the_advised_replacement(
+    tmp_path: Path, require_tool: Callable[[str], str], require_root: None
+) -> None:
+    disk, server = tmp_path / "disk", tmp_path / "server"
+    disk.mkdir()
+    server.mkdir()
+    mount = await ChildProcess.start("bindfs", [require_tool("bindfs"), "-f", str(server), str(disk)], tmp_path)
+    async with AsyncExitStack() as cleanup:
+        cleanup.push_async_callback(mount.end)
+        await wait_until(disk.is_mount, what="the FUSE mount")
+        sites = await cleanup.enter_async_context(ManagedSites(tmp_path))
+        await sites.berlin.manage("volume add", name="db", size="4MiB", file=str(disk / "db.img"), **SHOP)
+        mount.send_signal(signal.SIGSTOP)
+        cleanup.callback(mount.send_signal, signal.SIGCONT)  # an array cannot exit while it is blocked
+        session = await sites.paris.admin_session()
+        await execute_with_ua_retry(session, 0, write_cdb(0, 1), DATA, 0, TIMEOUT_SECONDS)  # it stalls at berlin
+        await session.logout()
+        with pytest.raises(UserError, match="first run pairctl volume replace db --site berlin"):
+            await sites.paris.manage("volume remove", name="db", force=True)
+        await sites.paris.manage("volume replace", name="db", site="berlin")
+        await sites.paris.manage("volume remove", name="db", force=True)
+        assert not await describe(sites.berlin)
 
 
 async def test_volume_leaves_the_group_of_a_snapshot_only_with_force(sites: ManagedSites) -> None:
