@@ -438,7 +438,8 @@ class MetadataStore:
         for name, record, parameters in rows:
             try:
                 pair, original = self._decode_record(name, record), PairParameters.decode(parameters)
-                size_bytes = pair.required_bytes or original.size_bytes  # either volume may be larger than the pair
+                # Either volume may be larger than the pair.
+                size_bytes = max(pair.required_bytes, pair.grown_bytes) or original.size_bytes
                 known[str(name)] = StoredPair(pair.state, replace(original, size_bytes=size_bytes))
             except ValueError as error:
                 raise self._unreadable_error(f"the metadata of pair {name}", error) from None

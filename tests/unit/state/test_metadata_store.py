@@ -179,6 +179,13 @@ async def test_malformed_pair_record_is_a_user_error(path: Path, text: str) -> N
                 load()
 
 
+async def test_size_that_a_store_must_have_includes_a_standalone_growth(path: Path) -> None:
+    with open_store(path) as store:
+        epoch = replace(EPOCH, size_bytes=1 << 20)
+        await store.save_pairs({"data0": PairRecord(epoch, PairState.PSUE, grown_bytes=2 << 20)})
+        assert store.load_known_pairs()["data0"].parameters.size_bytes == 2 << 20
+
+
 def test_a_record_is_written_with_all_of_its_fields() -> None:
     known = PairRecord(EPOCH, PairState.PSUS, PairEpoch(8), True, (OWNER.nexus,), True, ("1",), ("2",), ("3",), 4)
     known = replace(known, is_clean=True, needs_rewrite=True)
