@@ -279,8 +279,8 @@ class ServedVolume:
         """
         if should_flush:
             await (self.store if self.control is None else self.control.replica).flush()
-        if (path := self.stamped_file) is not None:
-            await self._context.storage.closed_volumes.stamp(self.backend.volume_id, path)
+        if (path := self.stamped_file) is not None and isinstance(store := self.store, FileVolume):
+            await self._context.storage.closed_volumes.stamp(self.backend.volume_id, path, store.inode)
 
     @property
     def stamped_file(self) -> Path | None:

@@ -59,7 +59,7 @@ class ClosedVolumes:
             return _is_unchanged(path, closed.stat) is False
         return (stamp := read_stamp(path)) is not None and stamp < self._stamps.get(volume_id, 0)
 
-    async def stamp(self, volume_id: str, path: Path) -> None:
+    async def stamp(self, volume_id: str, path: Path, inode: tuple[int, int]) -> None:
         """Make all present copies of an open file recognizable as older, if its file system and the metadata allow.
 
         Flush the volume first, so that the volume learns of a write-back error before this sync does.
@@ -68,7 +68,7 @@ class ClosedVolumes:
 
         def advance() -> tuple[int, int]:
             with lock:
-                return advance_stamp(path)
+                return advance_stamp(path, inode)
 
         with suppress(OSError, StoreUnresponsive, VolumeError):  # the previous stamp stays valid
             stamp, mtime_ns = await access_store(path, advance, CHANGE_TIMEOUT_SECONDS)

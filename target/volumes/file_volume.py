@@ -103,6 +103,8 @@ class FileVolume:
         self.path = path
         self.real_path = path.resolve()
         status = os.fstat(descriptor)
+        self.inode = status.st_dev, status.st_ino
+        """The identity of the open file, which another one may have replaced at ``path``."""
         self.is_device = stat.S_ISBLK(status.st_mode)
         self.disk_id = status.st_rdev if self.is_device else status.st_dev
         """The device number of the file system, or of the block device. Stores that share it hang together."""

@@ -126,6 +126,18 @@ async def test_file_restored_after_a_crash_loses_its_snapshots_and_its_wwid(tmp_
         assert array.units[0].identity.serial == wwid
 
 
+async def test_copy_that_replaces_the_open_file_is_not_stamped(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        shutil.copy2(tmp_path / "v.img", tmp_path / "copy")
+        await array.volumes["v"].filter.write(0, OLD)
+        await create_snapshot(array, "v", "s")
+        (tmp_path / "copy").replace(tmp_path / "v.img")
+        await array.volumes.stamp(["v"])
+        await array.crash()
+    async with running(tmp_path, FILE) as array:
+        assert list_states(array) == [MODIFIED]
+
+
 async def test_written_file_is_stamped_periodically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("target.array.volumes.STAMP_INTERVAL_SECONDS", 0.01)
     async with running(tmp_path) as array:
@@ -137,7 +149,8 @@ async def test_written_file_is_stamped_periodically(tmp_path: Path, monkeypatch:
 
 async def test_power_loss_between_the_stamp_and_its_record_is_no_change(tmp_path: Path, number: int) -> None:
     async with running(tmp_path) as array:
-        advance_stamp(tmp_path / "v.img")
+        status = (tmp_path / "v.img").stat()
+        advance_stamp(tmp_path / "v.img", (status.st_dev, status.st_ino))
         await array.crash()
     async with running(tmp_path) as array:
         assert await read_snapshot(array, number) == OLD
