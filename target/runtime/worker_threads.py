@@ -1,114 +1,161 @@
-"""A lightweight thread pool for blocking system calls, with results delivered on the event loop. [IO]
+"""Lightweight thread pools for blocking system calls, with results delivered on the event loop. [IO]
 
-``ThreadPoolExecutor`` with ``run_in_executor`` needs a lock, a condition and two futures per call. With 32 concurrent
-calls it costs 27 µs of CPU time per call, and this pool 7 µs. With one call at a time, the costs are 74 and 34 µs.
+All users of one disk share a pool, so the number of threads does not grow with the number of volumes, and a hung disk
+occupies only its own threads. Each user has a limit within the pool, and users with more work take turns.
+
+``ThreadPoolExecutor`` with ``run_in_executor`` needs a condition and two futures per call. With 32 concurrent calls it
+costs 27 µs of CPU time per call, and this pool 7 µs. With one call at a time, the costs are 74 and 34 µs.
 """
 
 import asyncio
 import errno
 import os
 import threading
-from collections.abc import Callable
-from contextlib import suppress
-from queue import SimpleQueue
+from collections import deque
+from collections.abc import Callable, Hashable
+from functools import partial
+from queue import Empty, SimpleQueue
 from typing import Any, TypeAlias, TypeVar
 
+THREADS_PER_DISK = 20
+_IDLE_SECONDS = 10.0
+"""How long a thread waits for work before it ends."""
+
 _T = TypeVar("_T")
-_Work: TypeAlias = tuple[Callable[[], Any], "asyncio.Future[Any]", Callable[..., None]]
+Done: TypeAlias = Callable[[Any, BaseException | None], object]
+_Call: TypeAlias = tuple["WorkerThreads", Callable[[], Any], Done, asyncio.AbstractEventLoop]
 
 
 class WorkerThreads:
-    """A pool of at most ``limit`` threads, started on demand. Use from one event loop at a time.
+    """One user's access to worker threads: at most ``limit`` of its calls run at once, and they start in order.
 
-    They are daemon threads, so one that hangs on a dead disk does not prevent the process from exiting.
+    Users with the same ``disk`` share the threads. Without a disk, the user has threads of its own. They are daemon
+    threads, so one that hangs on a dead disk does not prevent the process from exiting.
     """
 
-    def __init__(self, limit: int, name: str) -> None:
+    def __init__(self, limit: int, name: str, disk: Hashable = None) -> None:
         self._limit = limit
-        self._name = name
-        self._queue: SimpleQueue[_Work | None] = SimpleQueue()
-        self._threads: list[threading.Thread] = []
-        self._in_flight = 0
+        self._pool = _Pool(limit, name) if disk is None else _pools.setdefault(disk, _Pool(THREADS_PER_DISK, name))
+        self._backlog: deque[_Call] = deque()  # the calls over the limit
+        self._unfinished = 0
         self._is_closed = False
+        self._drained = threading.Event()
 
     def __len__(self) -> int:
-        return len(self._threads)
+        """Return the number of threads in the pool."""
+        return len(self._pool.threads)
+
+    def call(self, work: Callable[[], Any], done: Done) -> None:
+        """Run ``work`` in a thread, and then ``done(result, None)`` or ``done(None, error)`` on the running loop.
+
+        Raises OSError after :meth:`shut_down`.
+        """
+        pool, call = self._pool, (self, work, done, asyncio.get_running_loop())
+        with pool.lock:
+            if self._is_closed:
+                raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+            if self._unfinished >= self._limit:
+                self._backlog.append(call)
+            else:
+                if pool.load >= len(pool.threads) < pool.limit:
+                    pool.start_thread()
+                pool.load += 1
+                pool.queue.put(call)
+            self._unfinished += 1
 
     def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
         """Run ``work`` in a thread and return a future for its result. Raises OSError after :meth:`shut_down`."""
-        if self._is_closed:
-            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[_T] = loop.create_future()
-        self._in_flight += 1
-        if self._in_flight > len(self._threads) < self._limit:
-            name = f"{self._name}-{len(self._threads)}"
-            thread = threading.Thread(target=_run_worker, args=(self._queue,), name=name, daemon=True)
-            thread.start()
-            self._threads.append(thread)
-        self._queue.put((work, future, self._on_finished))
+        future: asyncio.Future[_T] = asyncio.Future()
+        self.call(work, partial(_complete, future))
         return future
 
-    def _on_finished(self, future: "asyncio.Future[Any]", result: Any, error: BaseException | None) -> None:
-        self._in_flight -= 1
-        if future.done():  # cancelled
-            return
-        if error is None:
-            future.set_result(result)
-        else:
-            future.set_exception(error)
-
     def abandon(self) -> None:
-        """Let the threads end after the submitted work, without waiting for them."""
-        self._is_closed = True
-        for _ in self._threads:
-            self._queue.put(None)
+        """Reject further work, without waiting for the submitted work."""
+        with self._pool.lock:
+            self._is_closed = True
+            if not self._unfinished:
+                self._on_drained()
 
     def shut_down(self) -> None:
-        """Block until all submitted work is done, and stop the threads. Needs no event loop."""
+        """Block until this user's work is done, and stop the threads unless others use them. Needs no event loop."""
         self.abandon()
-        for thread in self._threads:
+        self._drained.wait()
+        for thread in self._pool.stopped:
             thread.join()
 
+    def _on_drained(self) -> None:
+        self._pool.stop_if_idle()
+        self._drained.set()
 
-class SharedWorkerThreads(WorkerThreads):
-    """One user's share of ``pool``. Shutting it down waits only for that user's work, and leaves the pool running."""
 
-    def __init__(self, pool: WorkerThreads) -> None:
-        super().__init__(0, "")
-        self._pool = pool
-        self._unfinished: list[threading.Lock] = []  # each is held until its work has run
+def _complete(future: "asyncio.Future[Any]", result: Any, error: BaseException | None) -> None:
+    if future.done():  # cancelled
+        return
+    if error is None:
+        future.set_result(result)
+    else:
+        future.set_exception(error)
 
-    def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
-        def run_and_release() -> _T:
+
+class _Pool:
+    """At most ``limit`` threads, started on demand. ``lock`` guards the pool and its users; callers must hold it."""
+
+    def __init__(self, limit: int, name: str) -> None:
+        self.limit = limit
+        self._name = name
+        self.lock = threading.Lock()
+        self.queue: SimpleQueue[_Call | None] = SimpleQueue()
+        self.load = 0  # the calls that are queued or running
+        self.threads: list[threading.Thread] = []
+        self.stopped: list[threading.Thread] = []
+
+    def start_thread(self) -> None:
+        name = f"{self._name}-{len(self.threads)}"
+        thread = threading.Thread(target=self._run_worker, args=(self.queue, self.threads), name=name, daemon=True)
+        thread.start()
+        self.threads.append(thread)
+
+    def stop_if_idle(self) -> None:
+        if self.threads and not self.load:
+            for _ in self.threads:
+                self.queue.put(None)
+            self.stopped, self.threads, self.queue = self.threads, [], SimpleQueue()
+
+    def _run_worker(self, queue: "SimpleQueue[_Call | None]", threads: list[threading.Thread]) -> None:
+        while True:
             try:
-                return work()
-            finally:
-                self._unfinished.remove(lock)
-                lock.release()
-
-        if self._is_closed or self._pool._is_closed:
-            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-        lock = threading.Lock()
-        lock.acquire()
-        self._unfinished.append(lock)
-        return self._pool.run(run_and_release)
-
-    def shut_down(self) -> None:
-        self._is_closed = True
-        for lock in self._unfinished.copy():
-            with lock:
+                call = queue.get(timeout=_IDLE_SECONDS)
+            except Empty:
+                with self.lock:
+                    if threads is self.threads and self.load < len(threads):
+                        threads.remove(threading.current_thread())
+                        return
+                continue
+            if call is None:
+                return
+            user, work, done, loop = call
+            result, error = None, None
+            try:
+                result = work()
+            except BaseException as raised:  # pass every exception on to the waiter
+                error = raised
+            with self.lock:  # before ``done``, so that a call from there starts no second thread
+                self.load -= 1
+            try:  # noqa: SIM105  # suppress() would add three Python calls to every flush
+                loop.call_soon_threadsafe(done, result, error)
+            except RuntimeError:  # the loop is closed
                 pass
+            with self.lock:  # after ``done``, so that the results of a user with a limit of one arrive in order
+                user._unfinished -= 1
+                if user._backlog:
+                    if self.load >= len(self.threads) < self.limit:
+                        self.start_thread()
+                    self.load += 1
+                    self.queue.put(user._backlog.popleft())
+                elif user._is_closed and not user._unfinished:
+                    user._on_drained()
+            del call, user, work, done, loop, result, error  # do not keep buffers alive while waiting for more work
 
 
-def _run_worker(queue: "SimpleQueue[_Work | None]") -> None:
-    while (item := queue.get()) is not None:
-        work, future, finished = item
-        result, error = None, None
-        try:
-            result = work()
-        except BaseException as raised:  # pass every exception on to the waiter
-            error = raised
-        with suppress(RuntimeError):  # the loop is closed
-            future.get_loop().call_soon_threadsafe(finished, future, result, error)
-        del item, work, future, finished, result, error  # do not keep buffers alive while waiting for more work
+_pools: dict[Hashable, _Pool] = {}
+os.register_at_fork(after_in_child=_pools.clear)

@@ -18,7 +18,7 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState, compute_reserve_bytes
 from storage_model.volume import MediumFailure, SpaceExhausted, Volume, VolumeError
-from target.runtime.worker_threads import SharedWorkerThreads, WorkerThreads
+from target.runtime.worker_threads import WorkerThreads
 from target.snapshots.side_file import bitmap_bytes
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
@@ -28,7 +28,6 @@ log = logging.getLogger("pairvol.snapshot")
 
 _MEASUREMENT_SECONDS = 0.05
 """How long a measurement of the free space is used."""
-_MAX_THREADS = 4
 _BLOCK_LENGTH = 512
 _NAME = re.compile(r"(?P<owner>[0-9a-f]+-[0-9a-f]+)\.(?P<number>[0-9]+)(?P<overlay>\.overlay)?")
 _OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -67,7 +66,7 @@ def _list_side_files(directory: Path) -> list[re.Match[str]]:
 
 
 class SideFileDirectory:
-    """A ``SideFileStore`` in ``directory``, which exists only while it has files. All files share a few threads.
+    """A ``SideFileStore`` in ``directory``, which exists only while it has files.
 
     The file names start with ``owner``, which is ``CATALOG-VOLUME``, the IDs of both.
     """
@@ -78,7 +77,6 @@ class SideFileDirectory:
         self._found: list[int] = []
         self._obsolete: list[Path] = []
         self._unclaimed: dict[int, FileVolume] = {}  # opened by scan, by number
-        self._threads = WorkerThreads(_MAX_THREADS, "snapshots")
         self._directory_thread = WorkerThreads(1, "snapshots")  # serialises the changes of the directory
         self._files: WeakSet[FileVolume] = WeakSet()
         self._deletion_lock = threading.Lock()
@@ -96,6 +94,8 @@ class SideFileDirectory:
 
         Raises SnapshotsUnavailable, or UserError if the volume ``is_writable`` and another catalog has files here.
         """
+        with suppress(OSError):  # the directory then keeps a thread of its own
+            self._directory_thread = WorkerThreads(1, "disk", self._find_existing().stat().st_dev)
         for name in _list_side_files(self.directory):
             if name["owner"] == self._owner:
                 self._found.append(-int(name["number"]) if name["overlay"] else int(name["number"]))
@@ -191,7 +191,6 @@ class SideFileDirectory:
         if self._unclaimed:
             with suppress(OSError):  # an earlier call has queued it
                 _ = self._directory_thread.run(self.close_unclaimed)
-        self._threads.abandon()
         self._directory_thread.abandon()
 
     async def _run(self, work: Callable[[], _T]) -> _T:
@@ -231,9 +230,9 @@ class SideFileDirectory:
         return self._make_volume(descriptor, number)
 
     def _make_volume(self, descriptor: int, number: int) -> FileVolume:
-        status, threads = os.fstat(descriptor), SharedWorkerThreads(self._threads)
+        status = os.fstat(descriptor)
         self.device = status.st_dev
-        return FileVolume(descriptor, self._path(number), status.st_size, _BLOCK_LENGTH, False, True, "", threads)
+        return FileVolume(descriptor, self._path(number), status.st_size, _BLOCK_LENGTH, False, True, "")
 
     def _delete(self, number: int) -> None:
         _delete_file(self._path(number))

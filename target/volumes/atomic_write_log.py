@@ -6,7 +6,6 @@ applied. A complete record found at startup is replayed.
 """
 
 import os
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -15,6 +14,7 @@ from zlib import crc32
 
 from storage_model.errors import UserError
 from storage_model.volume import Buffer
+from target.runtime.worker_threads import WorkerThreads
 from target.volumes.file_system import sync_parent_directory, write_durably
 
 _SUFFIX = ".atomic-write"
@@ -33,18 +33,18 @@ def log_path(volume: Path) -> Path:
 
 
 class AtomicWriteLog:
-    """A log that holds one write, serialized by its single-threaded ``executor``. The first write creates the file.
+    """A log that holds one write, serialized by ``thread``. The first write creates the file.
 
     The path ``volume`` has no symbolic links.
     """
 
-    def __init__(self, volume: Path) -> None:
+    def __init__(self, volume: Path, disk_id: int) -> None:
         self._path = Path(f"{volume}{_SUFFIX}")
         self._descriptor = -1
-        self.executor = ThreadPoolExecutor(1, thread_name_prefix=f"atomic-{volume.name}")
+        self.thread = WorkerThreads(1, "disk", disk_id)
 
     def write(self, volume: int, offset_bytes: int, data: Buffer) -> None:
-        """Log the write, then apply it durably. On OSError the old data is restored. Runs in ``executor``."""
+        """Log the write, then apply it durably. On OSError the old data is restored. Runs in ``thread``."""
         before = _read_exactly(volume, offset_bytes, len(data))
         os.posix_fallocate(volume, offset_bytes, len(data))  # detect ENOSPC before modifying any data
         if self._descriptor < 0:
@@ -73,13 +73,13 @@ class AtomicWriteLog:
             self._descriptor = -1
 
     def erase(self) -> None:
-        """Overwrite the log file with zeros, so that no user data remains. Runs in ``executor``."""
+        """Overwrite the log file with zeros, so that no user data remains. Runs in ``thread``."""
         if self._descriptor >= 0:
             _write_durably(self._descriptor, 0, bytes(os.fstat(self._descriptor).st_size))
 
     def close(self) -> None:
         """Wait for the write in flight, then delete the log file."""
-        self.executor.shutdown()
+        self.thread.shut_down()
         if self._descriptor >= 0:
             self._path.unlink(missing_ok=True)
             os.close(self._descriptor)

@@ -27,7 +27,7 @@ class BitmapFile:
 
     def __init__(self, path: Path, watchdog: StateWatchdog | None = None) -> None:
         self._watchdog = watchdog or StateWatchdog()
-        self._thread = WorkerThreads(1, "bitmap")
+        self._thread = WorkerThreads(1, "bitmap", path.parent)  # not the pool of the volumes, which data can saturate
         self._path = path
         self._file = -1
 
@@ -84,7 +84,7 @@ class BitmapFile:
             raise UserError(f"{self._path}: cannot extend it to {length} bytes: {error.strerror}") from None
 
     async def reserve_in_thread(self, size_bytes: int) -> None:
-        """Run :meth:`reserve` in the thread of the saves, so that neither consumes a writeback error of the other."""
+        """Run :meth:`reserve` in turn with the saves, so that neither consumes a writeback error of the other."""
         await self._thread.run(partial(self.reserve, size_bytes))
 
     async def save(self, pages: Mapping[int, bytes]) -> None:

@@ -22,9 +22,7 @@ import logging
 import os
 import resource
 import stat
-import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import starmap
@@ -67,7 +65,7 @@ _STALL_SECONDS: Final = 0.02
 """A buffered write that takes longer than this has probably been throttled by the kernel to the disk's speed."""
 _STALL_BACKOFF_SECONDS = 1.0
 _HUNG_SECONDS = 1.0
-"""A write that a worker thread has been executing for longer counts as hung."""
+"""A write that has waited for a worker thread, or run in one, for longer counts as hung."""
 _PAGE_OFFSET_MASK: Final = 4095
 _ZERO_CHUNK_BYTES = 1 << 20
 _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
@@ -96,7 +94,6 @@ class FileVolume:
         read_only: bool,
         thin: bool,
         volume_id: str,
-        workers: WorkerThreads | None = None,
         free_space: Callable[[int], None] | None = None,
     ) -> None:
         self._descriptor = descriptor
@@ -115,14 +112,14 @@ class FileVolume:
         self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if thin else _FALLOC_FL_ZERO_RANGE)
         self._size_bytes = size_bytes
         self._block_length = block_length
-        self._workers = WorkerThreads(_MAX_THREADS, f"volume-{path.name}") if workers is None else workers
+        self._workers = WorkerThreads(_MAX_THREADS, "disk", self.disk_id)
         self._is_in_memory = is_on_memory_fs(descriptor)
         self._cache = PageCache(descriptor)
         self._supports_nowait = not self._is_in_memory  # until RWF_NOWAIT fails with EOPNOTSUPP
         self._write_in_threads_until = self._detect_stalls_until = 0.0  # monotonic time
         self._is_writing_inline = False  # other callbacks see True only after a handoff
         self._inline_write_done: asyncio.Event | None = None  # created by close() to wait for an inline write
-        self._changing_since: dict[int, float] = {}  # monotonic start time, by worker thread ID
+        self._changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
         self._atomic_log: AtomicWriteLog | None = None
@@ -210,7 +207,7 @@ class FileVolume:
 
     @property
     def is_writing(self) -> bool:
-        """True while another thread is in a write, even one that no coroutine awaits."""
+        """True while a write is queued for another thread or runs there, even one that no coroutine awaits."""
         return self._is_writing_inline or bool(self._changing_since)
 
     @cached_property
@@ -438,16 +435,16 @@ class FileVolume:
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write atomically and durably: first to the atomic write log, then to the volume."""
         if self._atomic_log is None:
-            self._atomic_log = AtomicWriteLog(self.real_path)
+            self._atomic_log = AtomicWriteLog(self.real_path, self.disk_id)
         journal, length = self._atomic_log, len(data)
         work = partial(self._retry_if_full, journal.write, self._descriptor, offset_bytes, data)
         # An exception may concern only the log, so only the kernel's writeback error counts as data loss.
-        await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work), journal.executor)
+        await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work), journal.thread)
 
     async def erase_atomic_journal(self) -> None:
         journal = self._atomic_log
         if journal is not None:
-            await self._run_in_thread(journal.erase, writes=True, executor=journal.executor)
+            await self._run_in_thread(journal.erase, writes=True, threads=journal.thread)
 
     async def flush(self) -> None:
         if not (self._is_in_memory or self.read_only):  # tmpfs has no backing disk
@@ -531,11 +528,13 @@ class FileVolume:
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
+        if self._descriptor >= 0:
+            self._changing_since[work] = monotonic()  # other volumes may occupy all threads of the disk
         await self._run_in_thread(partial(self._run_change, work), writes=True)
         unflushed.end_write(offset_bytes, length_bytes, losses)
 
     async def _modify_durably(
-        self, offset_bytes: int, length_bytes: int, work: Callable[[], None], executor: ThreadPoolExecutor | None = None
+        self, offset_bytes: int, length_bytes: int, work: Callable[[], None], threads: WorkerThreads | None = None
     ) -> None:
         """Run a durable write, such as one with FUA, in a worker thread.
 
@@ -545,7 +544,7 @@ class FileVolume:
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
         try:
-            await self._run_in_thread(work, writes=True, executor=executor)
+            await self._run_in_thread(work, writes=True, threads=threads)
         finally:
             self._handle_writeback_errors()
         unflushed.end_write(offset_bytes, length_bytes, losses, is_durable=True)
@@ -583,15 +582,11 @@ class FileVolume:
                 f"{self.path}: unflushed writes were lost in a writeback error", offset_bytes=lost[0][0]
             )
 
-    async def _run_in_thread(
-        self, work: Callable[[], _T], *, writes: bool, executor: ThreadPoolExecutor | None = None
-    ) -> _T:
+    async def _run_in_thread(self, work: Callable[[], _T], *, writes: bool, threads: WorkerThreads | None = None) -> _T:
         if self._descriptor < 0:
             raise MediumFailure(f"{self.path} is closed")
         try:
-            if executor is None:
-                return await self._workers.run(work)
-            return await asyncio.get_running_loop().run_in_executor(executor, work)
+            return await (self._workers if threads is None else threads).run(work)
         except OSError as error:
             raise _to_volume_error(error, self.path, writes=writes) from error
 
@@ -599,12 +594,11 @@ class FileVolume:
 
     def _run_change(self, work: Callable[[], None]) -> None:
         """Run the write or unmap ``work``, and record its start time so that :attr:`is_stalled` can detect a hang."""
-        thread = threading.get_ident()
-        self._changing_since[thread] = monotonic()
+        self._changing_since[work] = monotonic()
         try:
             work()
         finally:
-            del self._changing_since[thread]
+            del self._changing_since[work]
 
     def _read_bytes(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a range. The usual case is one pread, which avoids zero-filling a buffer."""

@@ -234,7 +234,10 @@ async def test_array_with_another_state_directory_does_not_write_to_the_file(tmp
 
 async def test_side_files_of_a_volume_share_their_threads(tmp_path: Path) -> None:
     def count_threads() -> int:
-        return sum(thread.name.startswith("snapshots") for thread in set(threading.enumerate()) - before)
+        return sum(
+            thread.name.startswith(("snapshots", "disk-")) and thread.name != "disk-watch"
+            for thread in set(threading.enumerate()) - before
+        )
 
     before = set(threading.enumerate())
     async with running(tmp_path) as array:

@@ -6,7 +6,9 @@ from functools import partial
 
 import pytest
 
-from target.runtime.worker_threads import WorkerThreads
+from scripts.harness.waiting import wait_until
+from target.runtime import worker_threads
+from target.runtime.worker_threads import THREADS_PER_DISK, WorkerThreads
 
 
 @pytest.fixture
@@ -77,3 +79,60 @@ def test_closed_event_loop_does_not_kill_a_worker():
 
     assert asyncio.run(more()) == 7
     workers.shut_down()
+
+
+async def test_callback_gets_the_result_or_the_error_on_the_loop(workers):
+    outcomes: asyncio.Queue[tuple[object, type, int]] = asyncio.Queue()
+
+    def done(result: object, error: BaseException | None) -> None:
+        outcomes.put_nowait((result, type(error), threading.get_ident()))
+
+    workers.call(lambda: 5, done)
+    assert await outcomes.get() == (5, type(None), threading.get_ident())
+    workers.call(lambda: 1 // 0, done)
+    assert await outcomes.get() == (None, ZeroDivisionError, threading.get_ident())
+
+
+async def test_hung_disk_occupies_only_its_own_threads():
+    gate, before = threading.Event(), set(threading.enumerate())
+    hung, healthy = [WorkerThreads(4, "test", "hung") for _ in range(100)], WorkerThreads(4, "test", "healthy")
+    waiting = [user.run(gate.wait) for user in hung for _ in range(4)]
+    try:
+        assert len(set(threading.enumerate()) - before) == THREADS_PER_DISK
+        assert await healthy.run(lambda: 5) == 5
+    finally:
+        gate.set()
+    await asyncio.gather(*waiting)
+    for user in (*hung, healthy):
+        user.shut_down()
+    assert set(threading.enumerate()) <= before
+
+
+async def test_hung_user_delays_neither_the_work_nor_the_shutdown_of_another():
+    gate, hung, other = threading.Event(), WorkerThreads(4, "test", "one"), WorkerThreads(4, "test", "one")
+    waiting = [hung.run(gate.wait) for _ in range(2 * THREADS_PER_DISK)]
+    try:
+        assert await other.run(lambda: 5) == 5
+        await asyncio.to_thread(other.shut_down)
+    finally:
+        gate.set()
+    await asyncio.gather(*waiting)
+    hung.shut_down()
+
+
+async def test_user_with_a_limit_of_one_keeps_its_order_in_a_shared_pool():
+    users = [WorkerThreads(1, "test", "ordered") for _ in range(8)]
+    results: list[list[int]] = [[] for _ in users]
+    for number in range(50):
+        for user, own in zip(users, results, strict=True):
+            user.call(partial(int, number), partial(lambda own, result, _: own.append(result), own))
+    for user in users:
+        await asyncio.to_thread(user.shut_down)
+    assert results == [list(range(50))] * len(users)
+
+
+async def test_idle_thread_ends_and_is_replaced_on_demand(workers, monkeypatch):
+    monkeypatch.setattr(worker_threads, "_IDLE_SECONDS", 0.001)
+    await workers.run(int)
+    await wait_until(lambda: not len(workers), what="the end of the thread")
+    assert await workers.run(lambda: 5) == 5

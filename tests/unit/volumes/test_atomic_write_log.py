@@ -101,7 +101,7 @@ async def crash(path, monkeypatch, after):
             await volume.write_atomic(OFFSET, NEW)
     descriptor, volume._descriptor = volume._descriptor, -1
     volume._workers.shut_down()
-    volume._atomic_log.executor.shutdown()
+    volume._atomic_log.thread.shut_down()
     os.close(volume._atomic_log._descriptor)
     os.close(descriptor)
 
