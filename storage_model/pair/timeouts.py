@@ -124,7 +124,8 @@ WITNESS_MAX_BLOCKED_ENROLMENTS: Final = 5
 """Number of polls for which a pair that does not connect may keep an array from enrolling at a replaced witness. The
 pair is then fenced at this array, so that the other pairs can use the witness."""
 ARBITER_POLL_SECONDS: Final = 0.5
-"""Interval at which the P-VOL's array checks whether the arbiter must change between the witness and itself."""
+"""Interval at which the P-VOL's array checks whether the arbiter must change between the witness and itself.
+It does not check while the witness is the arbiter and both arrays can use it."""
 ARBITER_MAX_FAILED_POLLS: Final = 10
 """Number of arbiter checks for which a newly synchronized pair waits until both arrays reach the witness. After that,
 the P-VOL's array becomes the arbiter, and the pair does not survive the loss of that array automatically."""

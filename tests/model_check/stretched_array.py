@@ -75,6 +75,7 @@ def timeless() -> Iterator[None]:
         (tiebreak, "P_VOL_HEAD_START_SECONDS", 0.0),
         (arbiter_selection, "ARBITER_MAX_FAILED_POLLS", 0),
         (auto_resync, "range", lambda attempts: endless),
+        (arbiter_selection.ArbiterSelection, "_needs_polling", lambda self: True),  # a poll may happen at any time
         (ForcedTakeover, "watch", _not_needed),
         (monitor, "flush_when_idle", _not_needed),
         (auto_resync.AutoResync, "retry_forever", _not_needed),

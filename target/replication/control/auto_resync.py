@@ -32,6 +32,7 @@ from target.replication.control.requests import Requests
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
 from target.replication.replica.replica import Replica
+from target.runtime.change_signal import ChangeSignal
 
 log = logging.getLogger("pairvol.pair")
 
@@ -131,9 +132,14 @@ class AutoResync:
     """Automatic resync of one group. ``pairs`` is the live mapping of its pairs, by name."""
 
     def __init__(
-        self, pairs: Mapping[str, Pair], requests: Requests, sleep: Callable[[float], Awaitable[None]]
+        self,
+        pairs: Mapping[str, Pair],
+        changes: ChangeSignal,
+        requests: Requests,
+        sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._pairs = pairs
+        self._changes = changes
         self._requests = requests
         self._sleep = sleep
         self.backoff = ResyncBackoff(sleep)
@@ -148,9 +154,13 @@ class AutoResync:
     async def retry_forever(self) -> None:
         """Retry the resync of suspended stretched pairs with exponential backoff, until cancelled."""
         while True:
+            await self._changes.wait_until(self._has_suspended_pair)
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
-            if any(_needs_resync(pair.replica) for pair in self._pairs.values()):
+            if self._has_suspended_pair():
                 await self._recover(to_bad_disk=True)
+
+    def _has_suspended_pair(self) -> bool:
+        return any(_needs_resync(pair.replica) for pair in self._pairs.values())
 
     async def _recover(self, *, to_bad_disk: bool = False) -> None:
         def find_due() -> list[Replica]:

@@ -73,7 +73,7 @@ class PairGroup:
         self.requests = Requests(name, self.pairs, self.replicas, self.votes, wait_for, self.send_status)
         self._reconnection = Reconnection(name, self.pairs, self.replicas, self.votes, self._on_connected)
         self.tiebreak: GroupTiebreak | None = None
-        self.auto_resync = AutoResync(self.pairs, self.requests, sleep)
+        self.auto_resync = AutoResync(self.pairs, self.replicas.changes, self.requests, sleep)
         tasks = self.requests.tasks
         self.replicas.images = ResyncImages(self.replicas, snapshots, tasks, wait_for, self.start_auto_resync)
         self._prepare_pair: Callable[[Pair], None] = lambda pair: None
@@ -105,6 +105,7 @@ class PairGroup:
     def remove(self, name: str) -> None:
         """Remove a pair that has been retired (``PairControl.retire``) or never started."""
         del self.pairs[name], self.replicas[name]
+        self.replicas.changes.notify()
 
     def for_each_pair(self, prepare: Callable[[Pair], None]) -> None:
         """Call ``prepare`` for each pair of the group, and for each one that is added later."""
@@ -176,7 +177,7 @@ class PairGroup:
         return True
 
     async def stop(self) -> None:
-        """Cancel the tiebreak, the requests in flight and the group's polling loops."""
+        """Cancel the tiebreak, the requests in flight and the group's background tasks."""
         if self.tiebreak is not None:
             await self.tiebreak.stop()
         await self.requests.tasks.stop()

@@ -67,11 +67,24 @@ class ArbiterSelection:
     async def watch(self) -> None:
         """Switch the group's arbiter between the witness and the P-VOL's array as the witness comes and goes.
 
-        Runs until cancelled.
+        Runs until cancelled. A settled group does not poll, so its ``changes`` must be notified regularly while either
+        array cannot use the witness.
         """
         while True:
             await self._select()
             await self._sleep(ARBITER_POLL_SECONDS)
+            await self._replicas.changes.wait_until(self._needs_polling)
+
+    def _needs_polling(self) -> bool:
+        """Return False if only a change of the pairs, or the loss of the witness, can make a selection due."""
+        voters = self._find_voters()
+        if not _can_select(voters):
+            return bool(self._find_joining())
+        current, *others = {each.record.committed.arbiter for each in voters}
+        has_register = bool(current) and not others and not is_p_vol_arbiter(current)
+        return bool(self._find_joining()) or not (
+            has_register and self._witness.is_usable and self._witness.is_usable_by_peer
+        )
 
     def select_first_arbiter(self) -> None:
         """Select the witness without waiting for the next poll, if the pairs have just reached PAIR."""
@@ -127,8 +140,7 @@ class ArbiterSelection:
         chosen.
         """
         replicas = self._find_voters()
-        ready = (replica.is_leader and replica.state is PairState.PAIR and replica.is_connected for replica in replicas)
-        if self._replicas.is_partitioned or not (replicas and all(ready)):
+        if self._replicas.is_partitioned or not _can_select(replicas):
             return ""
         current = replicas[0].record.committed.arbiter
         is_uniform = all(replica.record.committed.arbiter == current for replica in replicas)
@@ -164,3 +176,9 @@ class ArbiterSelection:
             log.debug("pair %s: %s failed: %s; retrying", replica.identity.name, verb.describe(replica.sites), error)
             return False
         return True
+
+
+def _can_select(voters: list[Replica]) -> bool:
+    return bool(voters) and all(
+        each.is_leader and each.state is PairState.PAIR and each.is_connected for each in voters
+    )

@@ -58,6 +58,10 @@ class ForcedTakeover:
                 if not (replica.is_connected or self._replicas.is_partitioned or replica.is_rolled_back):
                     await self._exchange(replica, is_poll_due=attempt % TAKEOVER_RETRIES_PER_POLL == 0)
             await self._sleep(TAKEOVER_PUBLISH_RETRY_SECONDS)
+            await self._replicas.changes.wait_until(self._has_disconnected_pair)
+
+    def _has_disconnected_pair(self) -> bool:
+        return not all(replica.is_connected for replica in self._replicas.values())
 
     async def _exchange(self, replica: Replica, *, is_poll_due: bool) -> None:
         if replica.role is PairRole.SMPL:

@@ -27,16 +27,17 @@ the delays above; only read leases and the age limit of forwarded commands depen
 =============================  =========  ==================================================================
 task                           one per    purpose
 =============================  =========  ==================================================================
-heartbeat loop                 array      sends heartbeats; ticks the disk watchdogs
+heartbeat loop                 array      sends heartbeats; ticks the disk watchdogs; signals a lost witness
 ``SelfFencing``                array      isolates the array while it cannot write to its state directory
 ``WitnessRegisters`` polling   array      checks that the witness is reachable and has not been rolled back
-``ArbiterSelection.watch``     group      step 0
+``ArbiterSelection.watch``     group      step 0; polls only until the witness is the arbiter of all pairs
 ``Tiebreak``                   group      steps 2 to 5; runs only during a partition
-``ForcedTakeover.watch``       group      exchanges forced takeovers with the peer through the witness
+``ForcedTakeover.watch``       group      exchanges forced takeovers through the witness while disconnected
 ``AutoResync.retry_forever``   group      retries the resync of suspended pairs
 ``flush_when_idle``            group      records idle replicas as clean, so that they survive a power loss
 =============================  =========  ==================================================================
 
+The tasks of a protected, idle group have no timer: they wait for ``ReplicaGroup.changes``.
 A group's tasks end with ``PairGroup.stop``, because a reload can remove its last pair while the array runs.
 
 Power loss: an array may take part in a tiebreak afterwards only if it had no unflushed writes.
@@ -153,8 +154,11 @@ class FailoverMonitor:
     async def _heartbeat_loop(self) -> None:
         while True:
             self.send_heartbeat()
+            has_witness = self._witness.is_usable and self._witness.is_usable_by_peer
             for control in list(self._controls.values()):
                 control.replica.watched_disk.tick()
+                if not has_witness:
+                    control.group.replicas.changes.notify()  # for ArbiterSelection
             await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
 
     def send_heartbeat(self) -> None:
@@ -216,7 +220,7 @@ def enable_failover(
     controls: Mapping[str, PairControl] = MappingProxyType({}),
     claims: TiebreakRegisters | None = None,
 ) -> ArbiterSelection:
-    """Give a stretched group its tiebreak and start its polling loops.
+    """Give a stretched group its tiebreak and start its background tasks.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
     ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
@@ -290,11 +294,16 @@ async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Await
     """Until cancelled, flush each failover-ready replica whose writes have stopped, which records it as clean."""
     while True:
         await sleep(IDLE_FLUSH_SECONDS)
-        for replica in [each for each in replicas.values() if each.saving.clean.poll_idle()]:
+        idle = [each for each in replicas.values() if each.saving.clean.poll_idle()]
+        for replica in idle:
             replica.saving.clean.enable()
             if replica.is_failover_ready and not (replica.record.is_clean or replica.watched_disk.is_stalled):
                 with suppress(VolumeError):  # the replica has handled it as a disk error
                     await replica.flush()
+        if len(idle) == len(replicas):  # the next write to a clean replica changes its record
+            await replicas.changes.wait_until(
+                lambda: any(each.is_failover_ready and not each.record.is_clean for each in replicas.values())
+            )
 
 
 def assess_protection(group: PairGroup, *, has_witness: bool, has_peer_witness: bool) -> Protection:

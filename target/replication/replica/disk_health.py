@@ -170,6 +170,8 @@ class DiskWatchdog:
         disk.
         """
         self._ticks += 1
+        if not self._in_flight:
+            return
         if not any(io.deadline_tick < self._ticks for io in self._in_flight) or not self._can_fail_over():
             return
         log.error(

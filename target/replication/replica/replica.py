@@ -43,6 +43,7 @@ from target.replication.replica.save_state import SaveState
 from target.replication.replica.throttle import CopyControl, Throttle
 from target.replication.replica.unreadable import UnreadableBlocks
 from target.replication.replica.write_gate import WriteGate
+from target.runtime.change_signal import ChangeSignal
 from target.scsi.unit.block_range_lock import BlockRangeLock
 
 log = logging.getLogger("pairvol.pair")
@@ -103,6 +104,8 @@ class ConsistencyGroup(Protocol):
     def on_disk_recovered(self, replica: "Replica") -> None: ...
     def describe_image(self, replica: "Replica") -> ImageStatus | None: ...
     @property
+    def changes(self) -> ChangeSignal: ...
+    @property
     def get_protection(self) -> Callable[[], Protection]: ...
     @property
     def is_partitioned(self) -> bool: ...
@@ -153,7 +156,7 @@ class Replica:
         self.disk_health = DiskHealth(volume)
         self.owner = OwnerNexus(identity.name, nexuses)
         self.copy = CopyControl(throttle, UnreadableBlocks(identity.name, volume.size_bytes))
-        self.peer = PeerState(self.copy.throttle.clock, grace_seconds, lambda: self.hooks.on_access_changed())
+        self.peer = PeerState(self.copy.throttle.clock, grace_seconds, self._on_connection_changed)
         self.saving = SaveState(record, self._save)
         self.reservation_seq = 0
         """The sequence number of the committed reservation state at this array. The peer's can lag behind."""
@@ -169,6 +172,10 @@ class Replica:
         self.range_lock = BlockRangeLock()
         self.set_record(record)
         group.add(self)
+
+    def _on_connection_changed(self) -> None:
+        self.group.changes.notify()
+        self.hooks.on_access_changed()
 
     def set_record(self, record: PairRecord) -> None:
         """Make ``record`` current and recompute the replica state, without saving, logging or calling hooks."""
@@ -216,6 +223,7 @@ class Replica:
         """
         before, wwid, size_bytes = self.record, self.wwid, self.size_bytes
         self.set_record(record)
+        self.group.changes.notify()
         if self.is_fenced and before.committed.p_serial == self.identity.peer_serial:
             self.disk_health.set_fault()  # a swap has promoted a suspended S-VOL, so hand the P-VOL back
         if change := describe_change(before, record, self.identity, fault):

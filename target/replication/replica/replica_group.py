@@ -19,6 +19,7 @@ from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure, VolumeError
 from target.replication.replica.replica import Replica
 from target.replication.replica.write_gate import WriteGate
+from target.runtime.change_signal import ChangeSignal
 
 log = logging.getLogger("pairvol.pair")
 
@@ -106,6 +107,8 @@ class ReplicaGroup(dict[str, Replica]):
         """Returns whether a failover would succeed now (``target.replication.failover.monitor``)."""
         self.on_saved: Callable[[], None] | None = None
         """Called after changed records have been applied."""
+        self.changes = ChangeSignal()
+        """Notified after a change of a record, of a pair's connection, or of the set of replicas."""
         self.is_partitioned = False
         """True while a tiebreak is deciding which array continues. The tiebreak sets and clears it."""
         self.is_isolated = False
@@ -123,6 +126,7 @@ class ReplicaGroup(dict[str, Replica]):
         replicas = {**self, replica.identity.name: replica}
         self.clear()
         self.update((pair, replicas[pair]) for pair in lock_order(replicas))
+        self.changes.notify()
 
     @property
     def members(self) -> list[Replica]:

@@ -11,6 +11,7 @@ from storage_model.pair.record import PairRecord
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
+from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.reservations.replicated import ReservationRecord
@@ -258,6 +259,14 @@ class Array:
         heartbeat.last_received = heartbeat.next_sequence()  # same number at both arrays; stays fresh
         witness = self._witness.client_for(self)
         enable_failover(group, witness, heartbeat, sleep, lambda: self.can_save(), claims=self.claims)
+
+        async def signal_lost_witness() -> None:  # as the heartbeat loop does
+            while True:
+                await sleep(HEARTBEAT_INTERVAL_SECONDS)
+                if not (witness.is_usable and witness.is_usable_by_peer):
+                    group.replicas.changes.notify()
+
+        group.requests.tasks.add(asyncio.create_task(signal_lost_witness()))
 
     async def _wait_for(self, task: "asyncio.Task[T]", seconds: float) -> T:
         timeout = asyncio.create_task(self.times_out.wait())
