@@ -242,6 +242,8 @@ each attempt. Also the interval between test writes to the peer's disk, and betw
 remain suspended."""
 RESYNC_RECONNECT_BACKOFF_SECONDS: Final = 10.0
 """Maximum delay before an automatic resync after a reconnection. A flapping link must stay up this long."""
+RESYNC_QUEUE_STALL_SECONDS: Final = 5.0
+"""Time after which one more automatic resync starts, if groups are queued and none of the 16 running ones has ended."""
 RESYNC_STABLE_SECONDS: Final = 30.0
 """Time since the last automatic resync attempt after which the next one starts without delay."""
 RESYNC_MAX_BACKOFF_SECONDS: Final = 60.0

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import cached_property
 
 from storage_model.errors import UserError
 from storage_model.health.facts import GreetingFacts
@@ -35,6 +36,7 @@ from target.replication.link.rpc import RpcConnection, RpcHandler
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
+from target.replication.resync.resync_queue import ResyncQueue
 from target.replication.witness.registers import KeyValueStore, StoreUnreachable, WitnessRegisters
 from target.runtime.machine_identity import read_boot_id
 from target.scsi.unit.alua import TargetPortGroups
@@ -164,6 +166,11 @@ class Peer:
             on_identity_refused=self._on_identity_refused,
             tls=tls,
         )
+
+    @cached_property
+    def resync_queue(self) -> ResyncQueue:
+        """The queue that the automatic resyncs of all groups share."""
+        return ResyncQueue(asyncio.sleep)
 
     @property
     def replicas(self) -> list[Replica]:

@@ -99,6 +99,7 @@ def make_assembly(storage: Storage, server: DeviceServer, snapshots: ArraySnapsh
         server=server,
         link=peer.link,
         snapshots=snapshots,
+        resync_queue=peer.resync_queue,
         now=lambda: int(time.time()),
         sleep=asyncio.sleep,
         wait_for=_wait_shielded,

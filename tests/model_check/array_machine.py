@@ -29,6 +29,7 @@ from target.replication.control.group import PairGroup
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import ReplicaHooks
 from target.replication.replica.throttle import Throttle
+from target.replication.resync.resync_queue import ResyncQueue
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -190,6 +191,10 @@ def is_host(nexus: ITNexus | None, host: int, site: int) -> bool:
     return nexus is not None and nexus.initiator_name == nexus_of(host, site).initiator_name
 
 
+def _never(*arguments: object) -> bool:
+    return False
+
+
 def _do_nothing(*arguments: object) -> None:
     pass
 
@@ -307,6 +312,7 @@ class ArrayMachine:
             server=self.server,
             link=self.link,
             snapshots=ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, self.pass_time),
+            resync_queue=ResyncQueue(self.pass_time),
             now=lambda: 0,
             sleep=self.pass_time,
             wait_for=self._wait_within,
@@ -322,6 +328,7 @@ class ArrayMachine:
         for group in self.groups:
             group.replicas.images = None
             group.auto_resync.backoff = NoBackoff(self.pass_time)
+            vars(group.auto_resync).update(_must_queue=_never)  # these scopes cannot fill the resync queue
             if not recovers:
                 vars(group.auto_resync).update(start=_do_nothing)
 

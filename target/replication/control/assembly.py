@@ -21,6 +21,7 @@ from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica, ReplicaHooks
 from target.replication.replica.replica_group import RecordStore
 from target.replication.replica.throttle import Sleep, Throttle
+from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.background_tasks import WaitWithTimeout
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import ActiveNexuses, PeerCommands
@@ -47,6 +48,7 @@ class PairAssembly:
     link: ReplicationLink
     snapshots: ArraySnapshots
     """Holds the resync images. Each replica's volume must be attached under ``PairIdentity.volume_name``."""
+    resync_queue: ResyncQueue
     now: Callable[[], int]
     """Returns the Unix time in seconds."""
     sleep: Sleep
@@ -55,7 +57,7 @@ class PairAssembly:
 
     def create_group(self, name: str) -> PairGroup:
         """Return a new, empty consistency group."""
-        return PairGroup(name, self.store, self.snapshots, self.wait_for, self.now, self.sleep)
+        return PairGroup(name, self.store, self.snapshots, self.wait_for, self.now, self.sleep, self.resync_queue)
 
     def create_pair(
         self,

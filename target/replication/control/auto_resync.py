@@ -5,11 +5,14 @@ operator is needed if both replicas were written, if one was rolled back, or if 
 
 Stretched pairs also retry with exponential backoff, even if the destination's disk has failed. No event signals that a
 disk has been repaired or has free space again, and until the resync succeeds the pair cannot survive a site loss.
+
+Groups take turns (``resync_queue``), unless they have a quorum volume or their hosts cannot write until the resync.
 """
 
 import logging
 from asyncio import create_task
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused
@@ -32,6 +35,7 @@ from target.replication.control.requests import Requests
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
 from target.replication.replica.replica import Replica
+from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.change_signal import ChangeSignal
 
 log = logging.getLogger("pairvol.pair")
@@ -136,11 +140,14 @@ class AutoResync:
         pairs: Mapping[str, Pair],
         changes: ChangeSignal,
         requests: Requests,
+        queue: ResyncQueue,
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._pairs = pairs
         self._changes = changes
         self._requests = requests
+        self._queue = queue
+        self._is_queued = False
         self._sleep = sleep
         self.backoff = ResyncBackoff(sleep)
 
@@ -163,48 +170,79 @@ class AutoResync:
         return any(_needs_resync(pair.replica) for pair in self._pairs.values())
 
     async def _recover(self, *, to_bad_disk: bool = False) -> None:
-        def find_due() -> list[Replica]:
-            pairs = self._pairs.values()
-            return [
-                pair.replica for pair in pairs if _needs_resync(pair.replica) and _can_auto_resync(pair, to_bad_disk)
-            ]
-
-        if not await self.backoff.wait(find_due, is_retry=to_bad_disk):
+        if self._is_queued and self._must_queue(to_bad_disk):
+            return  # the backoff must not count this as another attempt
+        if not await self.backoff.wait(partial(self._find_due, to_bad_disk), is_retry=to_bad_disk):
             return
-        await self._resync_all(to_bad_disk)
+        for _ in range(MAX_RESYNC_ATTEMPTS):
+            if not await self._resync_in_turn(to_bad_disk):
+                break
+            await self._sleep(RESYNC_RETRY_SECONDS)
         for pair in self._pairs.values():
             # Keep the flag in PAIR: that disk has only just failed, and its own recovery has not run yet.
             if not (_needs_resync(pair.replica) or pair.replica.is_active_active):
                 pair.replica.disk_health.clear_fault()
 
-    async def _resync_all(self, to_bad_disk: bool) -> None:
-        """Resync the suspended pairs that need no operator decision, and retry after transient refusals.
+    def _find_due(self, to_bad_disk: bool) -> list[Replica]:
+        pairs = self._pairs.values()
+        return [pair.replica for pair in pairs if _needs_resync(pair.replica) and _can_auto_resync(pair, to_bad_disk)]
+
+    def _must_queue(self, to_bad_disk: bool) -> bool:
+        """Return True if a resync is due, and neither hosts nor a cluster's quorum are waiting for it."""
+        due = self._find_due(to_bad_disk)
+        return bool(due) and all(_serves_hosts_alone(each) and not each.identity.is_quorum for each in due)
+
+    async def _resync_in_turn(self, to_bad_disk: bool) -> bool:
+        """Run :meth:`_resync_all` with a slot of the queue if it needs one. The slot is held until the copies end."""
+        if not self._must_queue(to_bad_disk):
+            return await self._resync_all(to_bad_disk)
+        if self._is_queued:
+            return False
+        ticket, self._is_queued = self._queue.enqueue(), True
+        try:
+            try:
+                if not ticket.is_set():
+                    log.info("%s: automatic resync queued behind those of other groups", self._requests.tasks.label)
+                await ticket.wait()
+            finally:
+                self._is_queued = False
+            should_retry = await self._resync_all(to_bad_disk)
+        except BaseException:
+            self._queue.release(ticket)
+            raise
+        copying = create_task(self._changes.wait_until(lambda: not self._is_copying()))
+        copying.add_done_callback(lambda _: self._queue.release(ticket))
+        self._requests.tasks.add(copying)
+        return should_retry
+
+    def _is_copying(self) -> bool:
+        return any(pair.replica.state is PairState.COPY for pair in self._pairs.values())
+
+    async def _resync_all(self, to_bad_disk: bool) -> bool:
+        """Resync the suspended pairs that need no operator decision. Return True after a transient refusal.
 
         With ``to_bad_disk``, a pair is resynced even if the disk that would receive the copy has lost writes.
         """
-        for _ in range(MAX_RESYNC_ATTEMPTS):
-            suspended = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
-            if not suspended:
-                return
-            # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.
-            replicas = [pair.replica for pair in self._pairs.values()]
-            as_group = any(self._pairs[name].replica.is_member for name in suspended) and all(
-                replica.is_leader and replica.state is not PairState.PSUS
-                for replica in replicas
-                if replica.is_member or (replica.is_joining and replica.is_leader)
-            )
-            eligible = [name for name in suspended if _can_auto_resync(self._pairs[name], to_bad_disk)]
-            due = ([] if len(eligible) < len(suspended) else eligible[:1]) if as_group else eligible
-            refused = [
-                each for name in due if name in self._pairs and (each := await self._resync(name, group=as_group))
-            ]
-            if not refused:
-                return
-            if not all(error.refusal in _TRANSIENT_REFUSALS for error in refused):
-                reason = refused[0].describe(replicas[0].sites)
-                log.warning("pair %s: automatic resync refused: %s; the pair stays suspended", ", ".join(due), reason)
-                return
-            await self._sleep(RESYNC_RETRY_SECONDS)
+        suspended = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
+        if not suspended:
+            return False
+        # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.
+        replicas = [pair.replica for pair in self._pairs.values()]
+        as_group = any(self._pairs[name].replica.is_member for name in suspended) and all(
+            replica.is_leader and replica.state is not PairState.PSUS
+            for replica in replicas
+            if replica.is_member or (replica.is_joining and replica.is_leader)
+        )
+        eligible = [name for name in suspended if _can_auto_resync(self._pairs[name], to_bad_disk)]
+        due = ([] if len(eligible) < len(suspended) else eligible[:1]) if as_group else eligible
+        refused = [each for name in due if name in self._pairs and (each := await self._resync(name, group=as_group))]
+        if not refused:
+            return False
+        if not all(error.refusal in _TRANSIENT_REFUSALS for error in refused):
+            reason = refused[0].describe(replicas[0].sites)
+            log.warning("pair %s: automatic resync refused: %s; the pair stays suspended", ", ".join(due), reason)
+            return False
+        return True
 
     async def _resync(self, name: str, *, group: bool) -> PairRefused | None:
         """Request one resync of a pair or of its whole group. Return the refusal, or None on success."""

@@ -22,6 +22,7 @@ from target.replication.control.votes import Votes
 from target.replication.replica.replica_group import RecordStore, ReplicaGroup, Tiebreaker
 from target.replication.replica.throttle import Sleep
 from target.replication.resync.images import ResyncImages
+from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.background_tasks import WaitWithTimeout
 from target.snapshots.array_snapshots import ArraySnapshots
 
@@ -64,6 +65,7 @@ class PairGroup:
         wait_for: WaitWithTimeout[Any],
         now: Callable[[], int],
         sleep: Sleep,
+        resync_queue: ResyncQueue,
     ) -> None:
         self.name = name
         self.replicas = ReplicaGroup(store, now, self)
@@ -73,7 +75,7 @@ class PairGroup:
         self.requests = Requests(name, self.pairs, self.replicas, self.votes, wait_for, self.send_status)
         self._reconnection = Reconnection(name, self.pairs, self.replicas, self.votes, self._on_connected)
         self.tiebreak: GroupTiebreak | None = None
-        self.auto_resync = AutoResync(self.pairs, self.replicas.changes, self.requests, sleep)
+        self.auto_resync = AutoResync(self.pairs, self.replicas.changes, self.requests, resync_queue, sleep)
         tasks = self.requests.tasks
         self.replicas.images = ResyncImages(self.replicas, snapshots, tasks, wait_for, self.start_auto_resync)
         self._prepare_pair: Callable[[Pair], None] = lambda pair: None

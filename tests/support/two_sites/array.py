@@ -27,6 +27,7 @@ from target.replication.link.heartbeat import Heartbeat
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Sleep, Throttle
+from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.command_row import MediumAccess
@@ -182,6 +183,8 @@ class Array:
         """If set before the start, the tiebreaks reach the witness through it."""
         self.can_save: Callable[[], bool] = lambda: True
         """Returns whether the array may win a tiebreak."""
+        self.queue_sleep: Sleep = sleep
+        """Waits until the resync queue counts as stalled."""
         self._resync_sleep: Sleep | None = None
         self.peer: Array
 
@@ -213,6 +216,7 @@ class Array:
             server=self.server,
             link=self.link,
             snapshots=self.snapshots,
+            resync_queue=ResyncQueue(lambda seconds: self.queue_sleep(seconds)),
             now=lambda: 0,
             sleep=lambda seconds: (self._resync_sleep or sleep)(seconds),
             wait_for=self._wait_for,
