@@ -16,6 +16,7 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeAlias, TypeVar
+from weakref import WeakSet
 
 THREADS_PER_DISK = 20
 _IDLE_SECONDS = 10.0
@@ -40,6 +41,9 @@ class WorkerThreads:
         self._unfinished = 0
         self._is_closed = False
         self._drained = threading.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None  # that of the latest call
+        with self._pool.lock:
+            self._pool.users.add(self)
 
     def __len__(self) -> int:
         """Return the number of threads in the pool."""
@@ -50,7 +54,8 @@ class WorkerThreads:
 
         Raises OSError after :meth:`shut_down`.
         """
-        pool, call = self._pool, (self, work, done, asyncio.get_running_loop())
+        self._loop = loop = asyncio.get_running_loop()
+        pool, call = self._pool, (self, work, done, loop)
         with pool.lock:
             if self._is_closed:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
@@ -84,7 +89,9 @@ class WorkerThreads:
             thread.join()
 
     def _on_drained(self) -> None:
-        self._pool.stop_if_idle()
+        self._pool.users.discard(self)
+        if all(user._loop is None or user._loop.is_closed() for user in self._pool.users):
+            self._pool.stop_if_idle()
         self._drained.set()
 
 
@@ -106,6 +113,7 @@ class _Pool:
         self.lock = threading.Lock()
         self.queue: SimpleQueue[_Call | None] = SimpleQueue()
         self.load = 0  # the calls that are queued or running
+        self.users: WeakSet[WorkerThreads] = WeakSet()
         self.threads: list[threading.Thread] = []
         self.stopped: list[threading.Thread] = []
 

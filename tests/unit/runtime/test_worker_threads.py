@@ -136,3 +136,12 @@ async def test_idle_thread_ends_and_is_replaced_on_demand(workers, monkeypatch):
     await workers.run(int)
     await wait_until(lambda: not len(workers), what="the end of the thread")
     assert await workers.run(lambda: 5) == 5
+
+
+async def test_threads_outlive_a_user_while_another_needs_them():
+    lasting, brief = WorkerThreads(1, "test", "kept"), WorkerThreads(1, "test", "kept")
+    thread = await lasting.run(threading.current_thread)
+    brief.shut_down()
+    assert thread.is_alive()
+    lasting.shut_down()
+    assert not thread.is_alive()
