@@ -8,8 +8,8 @@ import logging
 from asyncio import Lock, Task, create_task, gather, shield
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
-from dataclasses import replace
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 
 from storage_model.errors import UserError
@@ -36,6 +36,14 @@ MAX_PAUSE_SECONDS = 1.0
 """The longest time that writes are held for those in flight. After that, the snapshot fails and the writes resume."""
 _PAUSE_POLL_SECONDS = 0.001
 _STORED_STATES = (SnapshotState.CREATING, SnapshotState.VALID, SnapshotState.RESTORING, SnapshotState.MERGING)
+
+
+@dataclass(eq=False, slots=True)
+class _Change:
+    """The new values of records, by number and volume. The keys in ``removed`` are to be deleted instead."""
+
+    records: dict[tuple[int, str], SnapshotRecord]
+    removed: set[tuple[int, str]]
 
 
 class ArraySnapshots:
@@ -68,7 +76,9 @@ class ArraySnapshots:
         """The attached volumes, by name."""
         self._creation_locks: defaultdict[str, Lock] = defaultdict(Lock)  # by volume name
         self._preparing: set[int] = set()  # the snapshots that are not active yet
-        self._save_lock = Lock()
+        self._record_locks: defaultdict[str, Lock] = defaultdict(Lock)  # by volume name; held until a change applies
+        self._catalog_lock = Lock()
+        self._unsaved: list[_Change] = []  # their tasks are waiting for the catalog lock, or hold it
         self._in_doubt: dict[tuple[int, str], SnapshotRecord] = {}  # the catalog may differ from _records here
         self._deletions: dict[tuple[int, str], Task[None]] = {}
         self._verified: set[str] = set()  # the volumes whose stores cannot be from another time than their snapshots
@@ -81,8 +91,9 @@ class ArraySnapshots:
 
     def list_records(self, *, volume: str | None = None, number: int | None = None) -> list[SnapshotRecord]:
         """Return the records of a volume, of a snapshot, or all, oldest first. This includes deleted snapshots."""
-        found = (record for _, record in sorted(self._records.items()))  # one step, so that any thread may call this
-        return [each for each in found if volume in (None, each.volume) and number in (None, each.number)]
+        records = self._records.copy()  # one step, so that any thread may call this
+        keys = [key for key in records if number in (None, key[0]) and volume in (None, key[1])]
+        return [records[key] for key in sorted(keys)]
 
     def find_record(self, number: int, volume: str) -> SnapshotRecord | None:
         """Return the record of one volume's snapshot, unless that has been deleted."""
@@ -214,13 +225,16 @@ class ArraySnapshots:
         log.info("snapshot %s of %s: created; writes were paused for %.1f ms", name, scope, pause_seconds * 1000)
         return number
 
-    @asynccontextmanager
-    async def _exclude_creation(self, volumes: Iterable[str]) -> AsyncIterator[None]:
+    def _exclude_creation(self, volumes: Iterable[str]) -> AbstractAsyncContextManager[None]:
         """Keep new snapshots of ``volumes`` waiting. Other volumes are unaffected, because this disk may be stalled."""
-        async with AsyncExitStack() as stack:
-            for volume in sorted(volumes):
-                await stack.enter_async_context(self._creation_locks[volume])
-            yield
+        return _hold_all(self._creation_locks, volumes)
+
+    def _lock_records(self, volumes: Iterable[str]) -> AbstractAsyncContextManager[None]:
+        """Exclude other changes of the records of ``volumes``."""
+        return _hold_all(self._record_locks, volumes)
+
+    def _lock_snapshot(self, number: int) -> AbstractAsyncContextManager[None]:
+        return self._lock_records(each.volume for each in self.list_records(number=number))
 
     def check_can_create(self, volume: str, name: str, kind: SnapshotKind) -> None:
         """Raise UserError unless ``volume`` can have another snapshot, called ``name``."""
@@ -313,7 +327,7 @@ class ArraySnapshots:
         if prepare is not None:
             await prepare()
         # Creations are excluded only now, because a resync may be waiting for its image.
-        async with self._exclude_creation(each.volume for each in records), self._save_lock:
+        async with self._exclude_creation(each.volume for each in records), self._lock_snapshot(number):
             self._check_not_sanitizing(each.volume for each in records)
             records = self.require_state(number, SnapshotState.VALID)
             await self._save_locked(
@@ -353,7 +367,7 @@ class ArraySnapshots:
                 snapshots, export = self.get_snapshots(record.volume), exports[record.volume]
                 if export.is_writable:
                     await snapshots.overlays.create(replace(record, export=export))
-            async with self._save_lock:
+            async with self._lock_snapshot(number):
                 records = self.require_state(number, SnapshotState.VALID)
                 await self._save_locked([replace(each, export=exports[each.volume]) for each in records])
         except BaseException:
@@ -386,7 +400,7 @@ class ArraySnapshots:
 
     async def delete(self, number: int, *, wait: bool = True, volumes: Collection[str] | None = None) -> None:
         """Durably delete a snapshot, or only that of ``volumes``. With ``wait``, return after its space is freed."""
-        async with self._save_lock:
+        async with self._lock_snapshot(number):
             records = [each for each in self.list_records(number=number) if volumes is None or each.volume in volumes]
             self.check_can_delete(records)
             await self._save_locked([_as_deleted(each) for each in records])
@@ -454,7 +468,7 @@ class ArraySnapshots:
     async def _mark_invalid(self, volume: str, numbers: Collection[int], reason: str) -> None:
         """Mark snapshots as INVALID, in memory even if the save fails."""
         changed = []
-        async with self._save_lock:
+        async with self._lock_records([volume]):
             for record in self.list_records(volume=volume):
                 if record.number in numbers and record.state is SnapshotState.MERGING:
                     changed.append(replace(record, state=SnapshotState.REMOVING))
@@ -479,13 +493,13 @@ class ArraySnapshots:
         return records
 
     async def _change_state(self, number: int, old: SnapshotState, new: SnapshotState) -> None:
-        async with self._save_lock:
+        async with self._lock_snapshot(number):
             await self._save_locked([replace(each, state=new) for each in self.require_state(number, old)])
 
     async def _update(
-        self, keys: Iterable[tuple[int, str]], change: Callable[[SnapshotRecord], SnapshotRecord]
+        self, keys: Sequence[tuple[int, str]], change: Callable[[SnapshotRecord], SnapshotRecord]
     ) -> None:
-        async with self._save_lock:
+        async with self._lock_records(volume for _, volume in keys):
             records = [self._records[key] for key in keys if key in self._records]
             await self._save_locked([new for each in records if (new := change(each)) != each])
 
@@ -494,27 +508,55 @@ class ArraySnapshots:
         await self._save(())
 
     async def _save(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord] = ()) -> None:
-        async with self._save_lock:
+        async with self._lock_records(each.volume for each in (*changed, *removed)):
             await self._save_locked(changed, removed)
 
     async def _save_locked(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord] = ()) -> None:
-        """Save and apply a change. A save that failed or was cancelled may be on disk, so this also undoes those."""
-        self._in_doubt |= {(each.number, each.volume): each for each in (*changed, *removed)}
-        if self._in_doubt:
-            wanted = {key: self._records[key] for key in self._in_doubt if key in self._records}
-            wanted |= {(each.number, each.volume): each for each in changed}
-            for each in removed:
-                wanted.pop((each.number, each.volume), None)
-            absent = [each for key, each in self._in_doubt.items() if key not in wanted]
-            await self._catalog.save_snapshots(list(wanted.values()), absent)
-            self._in_doubt.clear()
-            self._apply(changed, removed)
+        """Save and apply a change, in one transaction with the waiting changes of other volumes (group commit)."""
+        records = {(each.number, each.volume): each for each in (*changed, *removed)}
+        self._unsaved.append(change := _Change(records, {(each.number, each.volume) for each in removed}))
+        try:
+            async with self._catalog_lock:  # FIFO, so all changes of a transaction apply before the next one begins
+                if change in self._unsaved and not await self._save_waiting():
+                    return
+                for key in records:
+                    del self._in_doubt[key]
+                self._apply(changed, removed)
+        finally:
+            if change in self._unsaved:
+                self._unsaved.remove(change)
+
+    async def _save_waiting(self) -> bool:
+        """Save all waiting changes, which stay in doubt until they are applied. Return False if nothing was to do.
+
+        A save that failed or was cancelled may be on disk, so this also undoes those.
+        """
+        changes = self._unsaved.copy()
+        saved = {key: each for change in changes for key, each in change.records.items()}
+        self._in_doubt |= saved
+        if not self._in_doubt:
+            return False
+        wanted = {key: self._records[key] for key in self._in_doubt if key in self._records} | saved
+        for key in (key for change in changes for key in change.removed):
+            del wanted[key]
+        absent = [each for key, each in self._in_doubt.items() if key not in wanted]
+        await self._catalog.save_snapshots(list(wanted.values()), absent)
+        self._in_doubt, self._unsaved = saved, [each for each in self._unsaved if each not in changes]
+        return True
 
     def _apply(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:
         self._records |= {(record.number, record.volume): record for record in changed}
         for record in removed:
             del self._records[record.number, record.volume]
         self._on_changed()
+
+
+@asynccontextmanager
+async def _hold_all(locks: Mapping[str, Lock], volumes: Iterable[str]) -> AsyncIterator[None]:
+    async with AsyncExitStack() as stack:
+        for volume in sorted(set(volumes)):
+            await stack.enter_async_context(locks[volume])
+        yield
 
 
 async def _flush_in_turn(volumes: Iterable[Volume]) -> None:
