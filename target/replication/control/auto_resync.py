@@ -201,8 +201,6 @@ class AutoResync:
         ticket, self._is_queued = self._queue.enqueue(), True
         try:
             try:
-                if not ticket.is_set():
-                    log.info("%s: automatic resync queued behind those of other groups", self._requests.tasks.label)
                 await ticket.wait()
             finally:
                 self._is_queued = False
@@ -216,7 +214,9 @@ class AutoResync:
         return should_retry
 
     def _is_copying(self) -> bool:
-        return any(pair.replica.state is PairState.COPY for pair in self._pairs.values())
+        """Return True during a copy, and while the peer may still be working on a commit that has timed out here."""
+        replicas = (pair.replica for pair in self._pairs.values())
+        return any(each.state is PairState.COPY or (each.is_in_doubt and each.is_connected) for each in replicas)
 
     async def _resync_all(self, to_bad_disk: bool) -> bool:
         """Resync the suspended pairs that need no operator decision. Return True after a transient refusal.

@@ -1,10 +1,13 @@
 """The limit on the number of groups that an array resyncs automatically at the same time. [C]"""
 
+import logging
 from asyncio import Event, Task, create_task
 from collections import deque
 
 from storage_model.pair.timeouts import RESYNC_QUEUE_STALL_SECONDS
 from target.replication.replica.throttle import Sleep
+
+log = logging.getLogger("pairvol.pair")
 
 MAX_CONCURRENT_RESYNCS = 16
 
@@ -26,6 +29,8 @@ class ResyncQueue:
         """Return a ticket that is set once it has a slot. Pass it to :meth:`release` in any case."""
         self._waiters.append(ticket := Event())
         self._admit()
+        if len(self._waiters) == 1:
+            log.info("automatic resync: %d groups are resyncing; the others wait for their turn", len(self._holders))
         return ticket
 
     def release(self, ticket: Event) -> None:
