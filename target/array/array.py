@@ -164,6 +164,10 @@ class Array:
         nexuses = self.server.lun_identities.list_users(self.units[lun])
         return [nexus.initiator_name for nexus in nexuses if lun in self.server.visible_units(nexus)]
 
+    def is_health_due(self, number: int) -> bool:
+        """Return False if the ``number``-th periodic evaluation should be skipped, because a large array is quiet."""
+        return self._health.is_due(number)
+
     def health(self) -> Health:
         """Return the health of this array and its peer. Waits for neither a disk nor the peer."""
         return self._health.evaluate()

@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-from itertools import groupby
+from functools import lru_cache, partial
+from itertools import count, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -80,7 +80,9 @@ SECOND_LOGIN_SECONDS = 30.0
 ACCESS_CHANGE_SECONDS = 5.0
 """How long after a change of the access rules they are not compared with the peer's."""
 _VOLUMES_PER_SECOND = 256
-"""An array with more volumes samples less often, so that sampling takes at most a percent of its time."""
+"""An array with more volumes samples less often, so that sampling takes at most two percent of its time."""
+_QUIET_SECONDS = 25.0
+_MAX_QUIET_SLOWDOWN = 4
 _SERVICES = {
     HostService.READ_WRITE: Service.READ_WRITE,
     HostService.READ_ONLY: Service.READ_ONLY,
@@ -210,10 +212,12 @@ class HealthMonitor:
         self._access = access
         self._list_initiators = list_initiators
         self._history = History()
+        self._decode = lru_cache(1)(SiteFacts.decode)  # the peer's report rarely changes
         self._observe_access(0.0)  # the rules at the start are no recent change
         self._file_systems: tuple[FileSystemFacts, ...] = ()
         self._tasks = BackgroundTasks("health")
         self._is_running = False
+        self._changed_at = 0.0
 
     def start(self) -> None:
         """Start sampling in the background."""
@@ -257,7 +261,7 @@ class HealthMonitor:
         if peer is None or not peer.received_facts or not peer.link.is_up:
             return None
         try:
-            facts = SiteFacts.decode(peer.received_facts)
+            facts = self._decode(peer.received_facts)
         except ValueError as error:
             log.debug("health: %s's report cannot be read: %s", peer.sites.peer, error)
             return None
@@ -265,19 +269,42 @@ class HealthMonitor:
 
     async def _sample_forever(self) -> None:
         sent: tuple[Peer, SiteFacts] | None = None
-        while True:
-            self._history.add_disk_sample({name for name, volume in self._volumes.items() if _is_blocked(volume)})
-            facts, peer = self._gather(self._decode_peer_facts()), self._remote.peer
-            self._history.expire()
-            if peer is not None and sent != (peer, facts):
-                sent = peer, facts
-                peer.publish_facts(facts.encode())
-            await asyncio.sleep(SAMPLE_SECONDS * max(1, len(facts.volumes) / _VOLUMES_PER_SECOND))
+        last_state = None
+        for number in count():
+            blocked = {name for name, volume in self._volumes.items() if _is_blocked(volume)}
+            self._history.add_disk_sample(blocked)
+            peer = self._remote.peer
+            state = self._volumes.config, peer and self._observe_pairs(peer)
+            if blocked or state != last_state:
+                last_state, self._changed_at = state, time.monotonic()
+            if self.is_due(number):
+                facts = self._gather(self._decode_peer_facts())
+                self._history.expire()
+                if peer is not None and sent != (peer, facts):
+                    sent = peer, facts
+                    peer.publish_facts(facts.encode())
+            await asyncio.sleep(SAMPLE_SECONDS * self._slowdown)
+
+    @staticmethod
+    def _observe_pairs(peer: Peer) -> object:
+        return peer.link.is_up, peer.is_witness_responding, [each.replica.record for each in peer.controls.values()]
+
+    @property
+    def _slowdown(self) -> float:
+        return max(1, len(self._volumes.units) / _VOLUMES_PER_SECOND)
+
+    def is_due(self, number: int) -> bool:
+        """Return whether a periodic pass over all volumes should run for the ``number``-th time, or be skipped.
+
+        A large array skips most passes while its configuration, pairs, link, witness and disks do not change.
+        """
+        is_quiet = time.monotonic() > self._changed_at + _QUIET_SECONDS
+        return not (is_quiet and number % min(round(self._slowdown), _MAX_QUIET_SLOWDOWN))
 
     async def _measure_space_forever(self) -> None:
         while True:
             self._file_systems = await self._measure_space()
-            await asyncio.sleep(SPACE_CHECK_SECONDS)
+            await asyncio.sleep(SPACE_CHECK_SECONDS * self._slowdown)
 
     async def _measure_space(self) -> tuple[FileSystemFacts, ...]:
         """Measure each file system on its own, and leave out those that do not respond."""
@@ -386,6 +413,8 @@ class HealthMonitor:
         if is_forwarding and at_peer is not None and at_peer.cause_kind is CauseKind.RESTORE:
             facts = replace(facts, service=Service.REFUSED, cause=f"{at_peer.cause} at the other site")
         hosts = set(self._list_initiators(facts.lun)) - {PAIRCTL_INITIATOR_NAME}
+        if not hosts:
+            return facts
         is_in_sync = volume.control.replica.state is PairState.PAIR
         missing = hosts.difference(at_peer.hosts) if at_peer is not None and is_in_sync else set()
         since = {name: self._history.since(("single site", facts.name, name), True, now) for name in missing}

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import suppress
+from itertools import count
 
 from storage_model.errors import UserError
 from storage_model.health.report import Health, Level
@@ -63,8 +64,10 @@ def _count_excess(events: list[Event]) -> int:
 async def record_health_changes(array: Array) -> None:
     """Add an event whenever the health level changes, until cancelled. The log already has the causes."""
     before = Level.HEALTHY.label
-    while True:
+    for number in count():
         await asyncio.sleep(max(_HEALTH_INTERVAL_SECONDS, len(array.units) * _HEALTH_SECONDS_PER_VOLUME))
+        if not array.is_health_due(number):
+            continue
         health = array.health()
         if health.title != before:
             text = f"health: {before} -> {health.format_headline()}"

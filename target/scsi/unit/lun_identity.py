@@ -140,8 +140,10 @@ class LunIdentities:
 
 
 def _find_users(known: Mapping[ITNexus, Mapping[int, str]], unit: LogicalUnit) -> list[ITNexus]:
+    if not (seen := [(nexus, units[unit.lun]) for nexus, units in known.items() if unit.lun in units]):
+        return []
     wwid = _get_wwid(unit)
-    users = (nexus for nexus, units in known.items() if units.get(unit.lun) == wwid)
+    users = (nexus for nexus, known_wwid in seen if known_wwid == wwid)
     return [nexus for nexus in users if not is_shim_name(nexus.initiator_name)]
 
 
