@@ -8,7 +8,14 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.pair.states import Refusal
 from storage_model.protocol.array_report import MAX_REPORT_BYTES, ArrayReport
-from storage_model.protocol.pair_cdb import PairControlOut, PairIn, encode_pair_control_in, encode_report_status
+from storage_model.protocol.pair_cdb import (
+    PairControlOut,
+    PairIn,
+    PairName,
+    decode_pair_names,
+    encode_pair_control_in,
+    encode_report_status,
+)
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey
@@ -91,6 +98,17 @@ async def report_array(executor: CommandExecutor, lun: int, timeout: float) -> A
         return ArrayReport.decode(outcome.data_in)
     except ValueError as error:
         raise SessionError(str(error)) from None
+
+
+async def report_pair_names(executor: CommandExecutor, lun: int, timeout: float) -> list[PairName]:
+    """Send REPORT PAIR NAMES and return the decoded list. Raises PairRefused or another SessionError."""
+    cdb = encode_pair_control_in(PairIn.REPORT_PAIR_NAMES, MAX_REPORT_BYTES)
+    outcome = await execute_with_ua_retry(executor, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
+    _raise_unless_good(outcome)
+    try:
+        return decode_pair_names(outcome.data_in)
+    except ValueError as error:
+        raise SessionError(f"the array's list of pair names is malformed: {error}") from None
 
 
 async def send_pair_control(

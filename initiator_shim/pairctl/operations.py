@@ -1,12 +1,18 @@
 """The operations of ``pairctl`` on an array: list its pairs, change their state, and take them over. [C]"""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.logical_units import report_luns
-from initiator_shim.pair_client import PairRefused, report_array, report_pair_status, send_pair_control
+from initiator_shim.pair_client import (
+    PairRefused,
+    report_array,
+    report_pair_names,
+    report_pair_status,
+    send_pair_control,
+)
 from initiator_shim.pairctl.display import PairUnit, is_in_target_state
 from initiator_shim.pairctl.exit_codes import EX_EWSUSE, EX_INVSTP, EX_VOLCUR, OK, exit_code_text, refusal_exit_code
 from initiator_shim.pairctl.hints import format_suspended_since, refusal_hint
@@ -49,10 +55,20 @@ Reporter = Callable[[str], None]
 """A callback that prints one message for the operator."""
 
 
-async def find_pairs(executor: CommandExecutor, timeout: float) -> list[PairUnit]:
-    """Return every LUN that has a pair configured, in any state including SMPL."""
+async def find_pairs(executor: CommandExecutor, timeout: float, names: Collection[str] = ()) -> list[PairUnit]:
+    """Return the LUNs that have a pair configured, in any state including SMPL.
+
+    If ``names`` is given, pairs may be left out unless they or their groups have one of those names.
+    """
+    luns = await report_luns(executor, timeout)
+    if names and len(luns) > 1:
+        with suppress(PairRefused):  # the first LUN is not a volume, or has just been removed
+            listed = await report_pair_names(executor, luns[0], timeout)
+            # Include the groups that are named after those pairs, so that ``mark_shared_names`` sees them.
+            wanted = {*names, *(pair for _, pair, group in listed if group in names)}
+            luns = sorted(lun for lun, pair, group in listed if pair in names or group in wanted)
     found: dict[int, PairStatus] = {}
-    for lun in await report_luns(executor, timeout):
+    for lun in luns:
         try:
             status = await report_pair_status(executor, lun, timeout)
         except PairRefused as refused:

@@ -17,12 +17,15 @@ read its status. The parameter list of RESYNC, SWAP RESYNC, TAKEOVER and WITHDRA
 requests or gives up ownership of the quorum volume. SET COPY RATE takes the rate, and SET FAULTS lines of UTF-8 text.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
+from typing import TypeAlias
 
 import construct as c
 
 from storage_model.errors import CheckCondition
+from storage_model.formats import decode_json, encode_json
 from storage_model.nexus import MAX_NAME_BYTES, ITNexus, is_valid_name_length
 from storage_model.options.sizes import MAX_SIZE_BYTES, MINIMUM_COPY_RATE
 from storage_model.pair.states import FenceLevel, Side
@@ -43,6 +46,8 @@ class PairIn(IntEnum):
     REPORT_STATUS = 0x00
     REPORT_ARRAY = 0x01
     """Report the array, its volumes and its sessions (``array_report``). May be sent to any logical unit."""
+    REPORT_PAIR_NAMES = 0x02
+    """Report the LUN, name and group of each visible pair (:func:`encode_pair_names`). May be sent to any unit."""
 
 
 class PairOut(IntEnum):
@@ -190,6 +195,20 @@ def decode_pair_control_in(cdb: bytes) -> tuple[PairIn, int]:
     if service_action not in PairIn._value2member_map_:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=1)
     return PairIn(service_action), int.from_bytes(cdb[10:14], "big")
+
+
+PairName: TypeAlias = tuple[int, str, str]
+"""The LUN of a pair, its name, and the name of its consistency group."""
+
+
+def encode_pair_names(names: Sequence[PairName]) -> bytes:
+    """Return the data of REPORT PAIR NAMES."""
+    return encode_json(names)
+
+
+def decode_pair_names(data: Buffer) -> list[PairName]:
+    """Parse the data of REPORT PAIR NAMES. Raises ValueError."""
+    return decode_json(list[PairName], data)
 
 
 CLAIM_FORMAT = 0x01

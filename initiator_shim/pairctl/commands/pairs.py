@@ -97,7 +97,8 @@ async def display_pairs(session: IscsiSession, args: argparse.Namespace) -> int:
 
 async def _add_peer_status(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
     async with open_session(args.peer, "--peer", args) as session:
-        peer_statuses = {unit.status.pair_name: unit.status for unit in await find_pairs(session, args.timeout_seconds)}
+        at_peer = await find_pairs(session, args.timeout_seconds, {unit.status.pair_name for unit in units})
+    peer_statuses = {unit.status.pair_name: unit.status for unit in at_peer}
     return [replace(unit, peer=peer_statuses.get(unit.status.pair_name)) for unit in units]
 
 

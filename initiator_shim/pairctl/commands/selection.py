@@ -94,13 +94,17 @@ def _select_units(units: list[PairUnit], args: argparse.Namespace) -> list[PairU
 
 async def find_selected(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
     """Return the pairs that the command line selects."""
-    return _select_units(await find_pairs(session, args.timeout_seconds), args)
+    names = [name for name in (args.name, args.group, args.pair) if name is not None]
+    units = await find_pairs(session, args.timeout_seconds, names)
+    try:
+        return _select_units(units, args)
+    except UserError:  # the message lists all pairs
+        return _select_units(await find_pairs(session, args.timeout_seconds), args)
 
 
 async def find_shown(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
     """Return the pairs that the command line selects, or all pairs if it selects none."""
-    units = await find_pairs(session, args.timeout_seconds)
-    return _select_units(units, args) if has_selection(args) else units
+    return await (find_selected(session, args) if has_selection(args) else find_pairs(session, args.timeout_seconds))
 
 
 async def refresh_status(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:

@@ -169,7 +169,9 @@ async def wait_for_restore(
     selected = {unit.status.pair_name for unit in before}
     groups, shown = {unit.status.group_name for unit in before}, ""
     while True:
-        pairs = [unit.status for unit in await find_pairs(executor, timeout) if unit.status.group_name in groups]
+        pairs = [
+            unit.status for unit in await find_pairs(executor, timeout, groups) if unit.status.group_name in groups
+        ]
         running = [each.image for each in pairs if each.image and each.image.state is ImageState.RESTORING]
         if not running:
             break

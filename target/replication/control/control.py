@@ -140,6 +140,11 @@ class PairControl:
         return self.replica.identity.serial
 
     @property
+    def pair_name(self) -> str:
+        """The name of the pair."""
+        return self.replica.identity.name
+
+    @property
     def group_name(self) -> str:
         """The consistency group that the pair belongs to."""
         return self.replica.identity.group

@@ -16,11 +16,13 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.protocol.pair_cdb import (
     PairControlOut,
     PairIn,
+    PairName,
     PairOption,
     PairOut,
     decode_claim,
     decode_copy_rate,
     decode_pair_control_in,
+    encode_pair_names,
     is_shim_name,
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -50,16 +52,28 @@ _RECOVERY_VERBS = {PairVerb.RESYNC: PairVerb.RECOVER, PairVerb.SWAP_RESYNC: Pair
 
 
 async def pair_control_in(context: CommandContext) -> TaskOutcome:
-    """Execute REPORT PAIR STATUS (step 113 of patent Figure 5) or REPORT ARRAY."""
+    """Execute REPORT PAIR STATUS (step 113 of patent Figure 5), REPORT ARRAY or REPORT PAIR NAMES."""
     action, allocation_length = decode_pair_control_in(context.cdb)
     if action is PairIn.REPORT_ARRAY:
         return context.data_in(context.server.build_report(context.task.nexus).encode(), allocation_length)
+    if action is PairIn.REPORT_PAIR_NAMES:
+        return context.data_in(encode_pair_names(_list_pair_names(context)), allocation_length)
     pair = context.lu.pair
     stored = None if context.lu.offline is None else context.lu.offline.status
     status = pair.status() if pair is not None else stored or _unpaired_status(context.lu)
     names, stale = context.server.sites, min(len(context.lu.stale_nexuses), 0xFFFF)
     status = replace(status, stale_lun_sessions=stale, site=names.site, peer_site=names.peer_site)
     return context.data_in(status.encode(), allocation_length)
+
+
+def _list_pair_names(context: CommandContext) -> list[PairName]:
+    names = []
+    for lun, unit in context.server.visible_units(context.task.nexus).items():
+        if (pair := unit.pair) is not None:
+            names.append((lun, pair.pair_name, pair.group_name))
+        elif unit.offline is not None and (stored := unit.offline.status) is not None:
+            names.append((lun, stored.pair_name, stored.group_name))
+    return names
 
 
 async def pair_control_out(context: CommandContext) -> TaskOutcome:

@@ -138,6 +138,11 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
     @property
+    def pair_name(self) -> str:
+        """The name of the pair."""
+        ...
+
+    @property
     def group_name(self) -> str:
         """The consistency group that the pair belongs to."""
         ...

@@ -65,7 +65,8 @@ async def test_only_status_commands_are_accepted_during_a_format(unit, row):
     outcome = await unit.bench.run(cdb, nexus=NEXUS_B)
     refused = outcome.status is ScsiStatus.CHECK_CONDITION and str(decode_sense(outcome.sense)) == "2h 04h/04h"
     # The vendor-specific status commands describe the array, not the medium, so they are also processed.
-    assert refused is (row.name not in ("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE", "REPORT_STATUS", "REPORT_ARRAY"))
+    vendor = "REPORT_STATUS", "REPORT_ARRAY", "REPORT_PAIR_NAMES"
+    assert refused is (row.name not in ("INQUIRY", "REPORT_LUNS", "REQUEST_SENSE", *vendor))
     unit.steps.allow(STEPS)
     await unit.done()
 

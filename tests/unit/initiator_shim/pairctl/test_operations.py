@@ -8,11 +8,19 @@ import pytest
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.pair_client import PairRefused
 from initiator_shim.pairctl.display import PairUnit, select_by_name
-from initiator_shim.pairctl.operations import change_pairs, take_over
+from initiator_shim.pairctl.operations import change_pairs, find_pairs, take_over
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState, Refusal
-from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PairControlOut, PairOption, PairOut
+from storage_model.protocol.pair_cdb import (
+    PAIR_CONTROL_IN,
+    PairControlOut,
+    PairIn,
+    PairOption,
+    PairOut,
+    encode_pair_names,
+)
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.standards.scsi_pages import report_luns
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
@@ -130,3 +138,30 @@ def test_read_only_rule_is_explained_in_words() -> None:
 def test_unknown_name_gets_a_suggestion(name: str, guess: str) -> None:
     with pytest.raises(UserError, match=re.escape(guess)):
         select_by_name([PairUnit(0, replace(P_VOL, pair_name="data1", volume_name="db"))], name)
+
+
+class ManyPairs:
+    """An array with 1,000 pairs in groups of two. The last group is named after the first pair."""
+
+    def __init__(self) -> None:
+        self.names = [(lun, f"data{lun}", f"g{lun // 2}" if lun < 998 else "data0") for lun in range(1000)]
+        self.queried: list[int] = []
+
+    async def execute(
+        self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 8.0
+    ) -> ScsiOutcome:
+        if cdb[0] != PAIR_CONTROL_IN:
+            return ScsiOutcome(ScsiStatus.GOOD, data_in=report_luns(range(len(self.names))))
+        if cdb[1] == PairIn.REPORT_PAIR_NAMES:
+            return ScsiOutcome(ScsiStatus.GOOD, data_in=encode_pair_names(self.names))
+        self.queried.append(lun)
+        status = replace(unit(lun, connected=True).status, group_name=self.names[lun][2])
+        return ScsiOutcome(ScsiStatus.GOOD, data_in=status.encode())
+
+
+@pytest.mark.parametrize(("name", "luns"), [("data7", [7]), ("g3", [6, 7]), ("g0", [0, 1, 998, 999])])
+async def test_only_the_named_pairs_are_queried(name: str, luns: list[int]) -> None:
+    array = ManyPairs()
+    selected = select_by_name(await find_pairs(array, 5.0, [name]), name)
+    assert array.queried == luns
+    assert selected == select_by_name(await find_pairs(array, 5.0), name)
