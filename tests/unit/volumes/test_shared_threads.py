@@ -1,0 +1,32 @@
+"""The volumes of one disk share its worker threads."""
+
+import asyncio
+import os
+import threading
+from pathlib import Path
+
+import pytest
+
+from target.runtime.worker_threads import THREADS_PER_DISK
+from target.volumes.file_volume import FileVolume
+
+SIZE_BYTES = 1 << 20
+
+
+async def test_hung_writes_occupy_one_pool_and_queued_ones_count_as_in_flight(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate, pwrite, before = threading.Event(), os.pwrite, threading.active_count()
+    volumes = [FileVolume.open(tmp_path / str(each), SIZE_BYTES, create=True) for each in range(2 * THREADS_PER_DISK)]
+    monkeypatch.setattr(os, "pwrite", lambda *arguments: gate.wait() and pwrite(*arguments))
+    data = bytes(SIZE_BYTES)
+    writes = [asyncio.create_task(volume.write(0, data)) for volume in volumes]
+    try:
+        await asyncio.sleep(0)
+        assert threading.active_count() <= before + THREADS_PER_DISK
+        assert all(volume.is_writing for volume in volumes), "a snapshot must wait for a write that has no thread yet"
+    finally:
+        gate.set()
+        await asyncio.gather(*writes)
+        for volume in volumes:
+            volume.close_now()
