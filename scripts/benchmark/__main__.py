@@ -8,15 +8,18 @@ import re
 import signal
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 
-from scripts.benchmark import operations
+from scripts.benchmark import operations, scale
+from scripts.benchmark.builds import THIS_BUILD, Build
 from scripts.benchmark.programs import Programs, output_of
 from scripts.benchmark.report import Report, is_missed
 from scripts.benchmark.rows import CHECK_ROWS, GIB, MAIN_ROWS, OTHER_ROWS, Row, Volume
 from scripts.benchmark.servers import Result, Servers
+from scripts.harness.witness import installed_etcd
 from storage_model.errors import PairvolError, UserError
 
 _CHECK_ATTEMPTS = 4
@@ -27,8 +30,9 @@ _HEADER = (
     f"{'IOPS':>8}{'median µs':>11}{'p99 µs':>9}{'reference':>11}{'ratio':>7}{'goal':>6}"
 )
 _DESCRIPTION = """\
-Measure pairvol under the loads of a cluster (about 7 minutes). The reference is tgt with one unreplicated file or, over
-the 2 ms link, the physical limit of one command per round trip and queue slot. The figures are medians of the rounds.
+Measure pairvol under the loads of a cluster (about 9 minutes). The reference is tgt with one unreplicated file or, over
+the 2 ms link, the physical limit of one command per round trip and queue slot. The loads at the P-VOL also run on a
+replicating QEMU. The figures are medians of the rounds.
 """
 _EPILOG = """\
 scripts/bench --publish runs --all and puts the results into the documentation.
@@ -46,9 +50,22 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     extent = parser.add_mutually_exclusive_group()
-    extent.add_argument("--all", action="store_true", help="add other loads, copies and RESERVE (about 10 minutes)")
+    extent.add_argument("--all", action="store_true", help="add other loads, copies, RESERVE and --scale (17 minutes)")
     extent.add_argument("--check", action="store_true", help="test wide regression limits, for CI (1 minute)")
     extent.add_argument("--only", nargs="+", metavar="TEXT", help="run the rows whose names contain any of these texts")
+    extent.add_argument(
+        "--scale",
+        nargs="*",
+        choices=list(scale.EXPERIMENTS),
+        metavar="NAME",
+        help=f"measure the cost as work grows (5 minutes), or only some of: {', '.join(scale.EXPERIMENTS)}",
+    )
+    parser.add_argument(
+        "--size", type=float, default=1, metavar="SHARE", help="shrink --scale; 0.1 has 100 volumes instead of 1,000"
+    )
+    parser.add_argument(
+        "--against", type=Path, metavar="BIN", help="also measure the build whose commands are in the directory BIN"
+    )
     parser.add_argument("--rounds", type=int, default=3, metavar="N", help="rounds per row (default: %(default)s)")
     parser.add_argument("--seconds", type=float, metavar="S", help="duration of a run (default: 2; 0.4 with --check)")
     parser.add_argument(
@@ -61,6 +78,8 @@ def _parser() -> argparse.ArgumentParser:
 def _select_rows(options: argparse.Namespace) -> Sequence[Row]:
     """Return the rows that the options select. Raises UserError."""
     every = MAIN_ROWS + OTHER_ROWS
+    if options.scale is not None:
+        return ()
     if not options.only:
         return CHECK_ROWS if options.check else every if options.all else MAIN_ROWS
     for text in options.only:
@@ -69,13 +88,14 @@ def _select_rows(options: argparse.Namespace) -> Sequence[Row]:
     return [row for row in every if any(text in str(row.run) for text in options.only)]
 
 
-async def _describe_environment(directory: Path, options: argparse.Namespace) -> str:
+async def _describe_environment(directory: Path, options: argparse.Namespace, *, has_qemu: bool) -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     file_system = (await output_of("df", "--output=fstype", directory)).split()[-1]
+    qemu = f", QEMU {(await output_of('qemu-nbd', '--version')).split()[1]}" if has_qemu else ""
     return (
         f"{os.cpu_count()} cores of {model[1] if model else platform.machine()}, {file_system}; "
         f"Linux {platform.release().partition('-')[0]}, Python {platform.python_version()}, "
-        f"tgt {(await output_of('tgtd', '--version')).strip()}; "
+        f"tgt {(await output_of('tgtd', '--version')).strip()}{qemu}; "
         f"runs of {options.seconds:g} s, {options.rounds} per figure"
     )
 
@@ -86,6 +106,50 @@ def _print_row(row: Row, result: Result) -> None:
     print(f"{row.run!s:62}{figures}{result.ratio:7.2f}{goal}", flush=True)
     if row.reference is not None and row.reference.volume is not Volume.TGT:
         print(f"    relative to {row.reference}", flush=True)
+    if result.qemu_iops is not None:
+        print(f"{'    relative to QEMU':90}{result.qemu_iops:11.0f}{result.qemu_ratio:7.2f}", flush=True)
+    if result.other_build_iops is not None:
+        figures = f"{result.other_build_iops:11.0f}{result.other_build_ratio:7.2f}"
+        print(f"{'    relative to the other build':90}{figures}", flush=True)
+
+
+def _print_figures(own: Mapping[str, object], other: Mapping[str, object] | None = None) -> None:
+    """Print the figures of this build, each followed by that of the other build."""
+    other = other or {}
+    for name in {**own, **other}:
+        line = f"{name}: {own.get(name, 'not measured')}"
+        print(f"{line}  [other build: {other.get(name, 'not measured')}]" if other else line, flush=True)
+
+
+async def _measure_rows(
+    rows: Sequence[Row], servers: Servers, options: argparse.Namespace, other_build: Build | None
+) -> dict[str, Result]:
+    results = {}
+    print(_HEADER, flush=True)
+    for row in rows:
+        for _ in range(_CHECK_ATTEMPTS if options.check else 1):
+            result = results[str(row.run)] = await servers.measure(row, options.rounds, options.seconds, other_build)
+            _print_row(row, result)
+            if not is_missed(row, result):
+                break
+    return results
+
+
+async def _measure_operations(build: Build, directory: Path, programs: Programs) -> dict[str, str]:
+    copies = await operations.copies(build, directory / build.name, programs, GIB)
+    return copies | await operations.reserves(build, directory / build.name, _RESERVES)
+
+
+async def _measure_scale(name: str, setup: scale.Setup, other_build: Build | None) -> scale.Figures:
+    """Run one experiment, and return this build's figures. The other build may fail, because it may not scale."""
+    own, other = await scale.EXPERIMENTS[name](setup), None
+    if other_build is not None:
+        try:
+            other = await scale.EXPERIMENTS[name](replace(setup, build=other_build))
+        except PairvolError as error:
+            print(f"{name}: the other build failed: {error}", flush=True)
+    _print_figures(own, other)
+    return own
 
 
 async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Namespace) -> Report:
@@ -94,21 +158,24 @@ async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Names
     assert task is not None
     for number in signal.SIGINT, signal.SIGTERM:
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    programs = await Programs.build(directory)
-    report = Report(await _describe_environment(directory, options))
-    print(report.environment, _HEADER, sep="\n", flush=True)
-    async with AsyncExitStack() as stack:
-        servers = Servers(directory, programs, stack)
-        for row in rows:
-            for _ in range(_CHECK_ATTEMPTS if options.check else 1):
-                result = report.rows[str(row.run)] = await servers.measure(row, options.rounds, options.seconds)
-                _print_row(row, result)
-                if not is_missed(row, result):
-                    break
+    other_build = options.against and Build.installed_in(options.against)
+    builds = [THIS_BUILD, other_build] if other_build else [THIS_BUILD]
+    experiments = options.scale or (scale.EXPERIMENTS if options.all or options.scale is not None else ())
+    if experiments and not installed_etcd():
+        raise UserError("tools are missing: apt-get install etcd-server")
+    has_qemu = bool(experiments) or any(row.has_qemu for row in rows)
+    programs = await Programs.build(directory, needs_qemu=has_qemu)
+    report = Report(await _describe_environment(directory, options, has_qemu=has_qemu))
+    print(report.environment, flush=True)
+    if rows:
+        async with AsyncExitStack() as stack:
+            report.rows = await _measure_rows(rows, Servers(directory, programs, stack), options, other_build)
     if options.all:
-        report.operations |= await operations.copies(directory, programs, GIB)
-        report.operations |= await operations.reserves(directory, _RESERVES)
-        print(*(f"{name}: {figure}" for name, figure in report.operations.items()), sep="\n")
+        report.operations, *others = [await _measure_operations(build, directory, programs) for build in builds]
+        _print_figures(report.operations, *others)
+    for name in experiments:
+        setup = scale.Setup(THIS_BUILD, directory, programs, options.size, options.seconds)
+        report.scale |= await _measure_scale(name, setup, other_build)
     return report
 
 
@@ -117,6 +184,8 @@ def _run(options: argparse.Namespace) -> int:
         options.seconds = 0.4 if options.check else 2.0
     if options.rounds < 1 or not 0 < options.seconds <= 60:
         raise UserError("--rounds must be at least 1, and --seconds above 0 and at most 60")
+    if not scale.MIN_SIZE <= options.size <= 1:
+        raise UserError(f"--size {options.size:g}: must be at least {scale.MIN_SIZE} and at most 1")
     if not os.access(options.directory, os.W_OK):
         raise UserError(f"--directory {options.directory}: not a writable directory")
     rows = _select_rows(options)
@@ -125,7 +194,8 @@ def _run(options: argparse.Namespace) -> int:
     if options.json:
         report.save(options.json)
     missed = sum(is_missed(row, report.rows[str(row.run)]) for row in rows)
-    print(f"{missed} of {len(rows)} rows missed their goal")
+    if rows:
+        print(f"{missed} of {len(rows)} rows missed their goal")
     return 1 if options.check and missed else 0
 
 

@@ -1,55 +1,29 @@
-/* An iSCSI load generator on libiscsi, so that the client is independent of pairvol and cheaper than any target.
+/* A load generator in C, so that the client is independent of pairvol and cheaper than any target. Link it with
+ * load_iscsi.c or load_nbd.c.
  *
  * Usage: load URL INITIATOR_NAME NAME=VALUE...
  *
- * Every field of struct options must be given; programs.py does that. Prints the IOPS and latencies of the reads and
- * writes as JSON. Exits with 1 if a command fails.
+ * Every field of struct options must be given; programs.py does that. Prints the line "started" before the first read
+ * or write, and their IOPS and latencies as JSON after the last. Exits with 1 if a command fails.
  */
-#include <iscsi/iscsi.h>
-#include <iscsi/scsi-lowlevel.h>
-#include <poll.h>
-#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
 #include <unistd.h>
 
-enum { MAX_SAMPLES = 1 << 22, RESPONSE_TIMEOUT_MS = 60000, RESERVATION_KEY = 1 };
+#include "load.h"
 
-static struct options {
-    double seconds;     /* stop after this time... */
-    long count;         /* ...or after this number of reads and writes; 0 for no limit */
-    long depth;         /* commands in flight */
-    long length;        /* bytes per command */
-    long span;          /* bytes at the start of the volume that the commands address */
-    long write_percent; /* the other commands are reads */
-    bool is_sequential;
-    bool is_flushed;    /* follow each command with SYNCHRONIZE CACHE, as a database does with its log */
-    bool is_fua;
-    bool is_reserved;   /* hold a Write Exclusive, Registrants Only reservation, as fence_scsi does */
-} options;
+enum { MAX_SAMPLES = 1 << 22 };
 
-/* One position in the queue. It has one command in flight until the run ends. */
-struct slot {
-    double sent_at;
-    unsigned char *data;
-};
-
-static struct iscsi_context *session;
-static int lun;
-static long block_length, in_flight, sent, completed;
+struct options options;
+static long sent, completed, finished_slots;
 static double deadline, latencies[MAX_SAMPLES];
 
 static double now(void) {
     struct timespec time;
     clock_gettime(CLOCK_MONOTONIC, &time);
     return time.tv_sec + time.tv_nsec / 1e9;
-}
-
-static void fail(const char *step) {
-    fprintf(stderr, "%s failed: %s\n", step, iscsi_get_error(session));
-    exit(1);
 }
 
 static double option(char **arguments, const char *name) {
@@ -66,6 +40,7 @@ static void parse_options(char **arguments) {
         .seconds = option(arguments, "seconds"),
         .count = option(arguments, "count"),
         .depth = option(arguments, "depth"),
+        .sessions = option(arguments, "sessions"),
         .length = option(arguments, "length"),
         .span = option(arguments, "span"),
         .write_percent = option(arguments, "write_percent"),
@@ -76,96 +51,44 @@ static void parse_options(char **arguments) {
     };
 }
 
-static void log_in(const char *address, const char *initiator_name) {
-    session = iscsi_create_context(initiator_name);
-    struct iscsi_url *url = iscsi_parse_full_url(session, address);
-    if (!url)
-        fail("parsing the URL");
-    lun = url->lun;
-    iscsi_set_targetname(session, url->target);
-    iscsi_set_session_type(session, ISCSI_SESSION_NORMAL);
-    iscsi_set_header_digest(session, ISCSI_HEADER_DIGEST_NONE);
-    iscsi_set_noautoreconnect(session, 1);
-    if (iscsi_full_connect_sync(session, url->portal, lun) != 0)
-        fail("login");
-
-    struct scsi_task *task = iscsi_readcapacity16_sync(session, lun);
-    if (!task || task->status != SCSI_STATUS_GOOD)
-        fail("READ CAPACITY");
-    block_length = ((struct scsi_readcapacity16 *)scsi_datain_unmarshall(task))->block_length;
-}
-
-static void reserve_out(int action, int type, uint64_t key, uint64_t new_key) {
-    struct scsi_persistent_reserve_out_basic keys = {.reservation_key = key, .service_action_reservation_key = new_key};
-    struct scsi_task *task = iscsi_persistent_reserve_out_sync(session, lun, action, 0, type, &keys);
-    if (!task || task->status != SCSI_STATUS_GOOD)
-        fail("PERSISTENT RESERVE OUT");
-}
-
-static void count_sent(struct scsi_task *task) {
-    if (!task)
-        fail("sending a command");
-    in_flight++;
-}
-
-static void count_completed(int status, struct scsi_task *task) {
-    if (status != SCSI_STATUS_GOOD)
-        fail("a command");
-    scsi_free_scsi_task(task);
-    in_flight--;
-}
-
-static void send_next(struct slot *slot);
-
-static void on_flushed(struct iscsi_context *unused, int status, void *task, void *slot) {
-    count_completed(status, task);
-    send_next(slot);
-}
-
-static void on_transferred(struct iscsi_context *unused, int status, void *task, void *slot) {
-    count_completed(status, task);
-    latencies[completed++ % MAX_SAMPLES] = now() - ((struct slot *)slot)->sent_at;
-    if (options.is_flushed)
-        count_sent(iscsi_synchronizecache10_task(session, lun, 0, 0, 0, 0, on_flushed, slot));
-    else
-        send_next(slot);
-}
-
 /* Send the slot's next read or write, unless the run is over. */
 static void send_next(struct slot *slot) {
     slot->sent_at = now();
-    if (sent >= options.depth && slot->sent_at >= deadline)
+    if ((sent >= options.depth && slot->sent_at >= deadline) || (options.count && sent == options.count)) {
+        finished_slots++;
         return;
-    if (options.count && sent == options.count)
-        return;
+    }
     long position = (options.is_sequential ? sent : random()) % (options.span / options.length);
-    uint64_t lba = position * (options.length / block_length);
     sent++;
-    if (random() % 100 < options.write_percent)
-        count_sent(iscsi_write16_task(session, lun, lba, slot->data, options.length, block_length,
-                                      0, 0, options.is_fua, 0, 0, on_transferred, slot));
+    send_transfer(slot, random() % 100 < options.write_percent, position * options.length);
+}
+
+void complete(struct slot *slot) {
+    if (!slot->is_flushing)
+        latencies[completed++ % MAX_SAMPLES] = now() - slot->sent_at;
+    slot->is_flushing = options.is_flushed && !slot->is_flushing;
+    if (slot->is_flushing)
+        send_flush(slot);
     else
-        count_sent(iscsi_read16_task(session, lun, lba, options.length, block_length,
-                                     0, 0, 0, 0, 0, on_transferred, slot));
+        send_next(slot);
 }
 
 /* Keep the queue full until the run is over, and return the elapsed seconds. */
 static double run(void) {
     struct slot *slots = calloc(options.depth, sizeof *slots);
     for (long i = 0; i < options.depth; i++) {
+        slots[i].number = i;
         slots[i].data = malloc(options.length);
         for (long byte = 0; byte < options.length; byte++)
             slots[i].data[byte] = random();
     }
+    puts("started");
     double started = now();
     deadline = started + options.seconds;
     for (long i = 0; i < options.depth; i++)
         send_next(&slots[i]);
-    while (in_flight) {
-        struct pollfd socket = {.fd = iscsi_get_fd(session), .events = iscsi_which_events(session)};
-        if (poll(&socket, 1, RESPONSE_TIMEOUT_MS) < 1 || iscsi_service(session, socket.revents) != 0)
-            fail("waiting for a response");
-    }
+    while (finished_slots < options.depth)
+        wait_for_responses();
     return now() - started;
 }
 
@@ -188,16 +111,9 @@ int main(int argc, char **argv) {
     }
     parse_options(argv + 3);
     srandom(getpid()); /* a second run must not find the blocks of the first in a cache */
-    log_in(argv[1], argv[2]);
-    if (options.is_reserved) {
-        int type = SCSI_PERSISTENT_RESERVE_TYPE_WRITE_EXCLUSIVE_REGISTRANTS_ONLY;
-        reserve_out(SCSI_PERSISTENT_RESERVE_REGISTER, 0, 0, RESERVATION_KEY);
-        reserve_out(SCSI_PERSISTENT_RESERVE_RESERVE, type, RESERVATION_KEY, 0);
-    }
-    double seconds = run();
-    if (options.is_reserved)
-        reserve_out(SCSI_PERSISTENT_RESERVE_CLEAR, 0, RESERVATION_KEY, 0);
-    iscsi_logout_sync(session);
-    print_result(seconds);
+    setlinebuf(stdout);
+    open_volume(argv[1], argv[2]);
+    print_result(run());
+    close_volume();
     return 0;
 }

@@ -13,6 +13,7 @@ from statistics import median, quantiles
 from typing import NamedTuple
 
 from initiator_shim.pair_client import send_pair_control
+from scripts.benchmark.builds import Build
 from scripts.benchmark.programs import Programs, output_of
 from scripts.benchmark.rows import MIB, Load
 from scripts.harness.arrays import Shim
@@ -38,8 +39,11 @@ class _Copy(NamedTuple):
 
 
 @asynccontextmanager
-async def _two_sites(directory: Path, pair: PairSpec) -> AsyncIterator[TwoSites[SiteArray]]:
-    async with running(TwoSites(SiteArray, directory / pair.name, [pair], has_cable=False)) as sites:
+async def _two_sites(build: Build, directory: Path, pair: PairSpec) -> AsyncIterator[TwoSites[SiteArray]]:
+    sites = TwoSites(SiteArray, directory / pair.name, [pair], has_cable=False)
+    for array in sites.a, sites.b:
+        build.select(array)
+    async with running(sites):
         yield sites
 
 
@@ -62,10 +66,10 @@ async def _finished_copy(array: SiteArray) -> _Copy:
     return _Copy(int(sent) + int(fetched), float(seconds))
 
 
-async def copies(directory: Path, programs: Programs, size: int) -> dict[str, str]:
+async def copies(build: Build, directory: Path, programs: Programs, size: int) -> dict[str, str]:
     """Measure the initial copy and two resyncs of a full volume of ``size`` bytes."""
     pair, writes = PairSpec("copies", str(size)), Load(write_percent=100, span=size)
-    async with _two_sites(directory, pair) as sites:
+    async with _two_sites(build, directory, pair) as sites:
         array, url = sites.a, sites.a.urls[_LUN]
         await programs.sweep(url, size, is_write=True)
         dd_seconds = await _time_dd(array.state / pair.file_name)
@@ -101,16 +105,17 @@ async def _time_dd(source: Path) -> float:
     return time.perf_counter() - started
 
 
-async def reserves(directory: Path, count: int) -> dict[str, str]:
+async def reserves(build: Build, directory: Path, count: int) -> dict[str, str]:
     """Time ``count`` RESERVEs through shims. Each site sends two in a row, so every second one swaps the replicas."""
-    async with _two_sites(directory, PairSpec("quorum", quorum=True)) as sites, AsyncExitStack() as stack:
+    async with _two_sites(build, directory, PairSpec("quorum", quorum=True)) as sites, AsyncExitStack() as stack:
         await _send(sites.a, PairOut.CREATE)
         await _until(sites.a, PairState.PAIR)
         await _send(sites.a, PairOut.SPLIT)
         hosts = []
         for array in sites.a, sites.b:
             options = "--listen=127.0.0.1:0", f"--array=127.0.0.1:{array.port}"
-            shim = await stack.enter_async_context(running(Shim(array.directory, *options, name=f"shim-{array.site}")))
+            shim = build.select(Shim(array.directory, *options, name=f"shim-{array.site}"))
+            await stack.enter_async_context(running(shim))
             hosts.append(stack.enter_context(closing(await shim.connect(f"iqn.2026-11.org.example:{array.site}"))))
             while (await hosts[-1].execute(_LUN, _TEST_UNIT_READY)).status:
                 pass  # unit attentions

@@ -1,9 +1,11 @@
-"""The programs that the benchmark runs besides pairvol: the load generator, the delaying relay and tgt."""
+"""The programs that the benchmark runs besides pairvol: the load generator, the delaying relay, tgt and QEMU."""
 
 import json
+import secrets
 import shutil
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +15,7 @@ from scripts.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 
-INITIATOR = "iqn.2026-11.org.example:benchmark"
+_INITIATOR = "iqn.2026-11.org.example:benchmark"
 _TGT_TARGET = "iqn.2026-11.org.example:tgt"
 _TIMEOUT_SECONDS = 300.0
 
@@ -41,19 +43,49 @@ class Programs:
         self._directory = directory
 
     @classmethod
-    async def build(cls, directory: Path) -> "Programs":
+    async def build(cls, directory: Path, *, needs_qemu: bool = False) -> "Programs":
         """Compile the programs. Raises UserError if a Debian package is missing."""
-        if not (shutil.which("gcc") and shutil.which("tgtd") and Path("/usr/include/iscsi/iscsi.h").exists()):
-            raise UserError("tools are missing: apt-get install gcc libc6-dev libiscsi-dev tgt")
-        for name, library in ("load", "-liscsi"), ("delay", "-pthread"):
-            await output_of("gcc", "-O2", "-o", directory / name, Path(__file__).with_name(f"{name}.c"), library)
+        packages = {
+            "gcc libc6-dev": shutil.which("gcc"),
+            "libiscsi-dev": Path("/usr/include/iscsi/iscsi.h").exists(),
+            "tgt": shutil.which("tgtd"),
+        }
+        programs = {"load-iscsi": "load.c load_iscsi.c -liscsi", "delay": "delay.c -pthread"}
+        if needs_qemu:
+            packages |= {
+                "libnbd-dev": Path("/usr/include/libnbd.h").exists(),
+                "qemu-utils": shutil.which("qemu-nbd"),
+                "qemu-block-extra": any(Path("/usr/lib").glob("*/qemu/block-iscsi.so")),
+            }
+            programs["load-nbd"] = "load.c load_nbd.c -lnbd"
+        if missing := [names for names, is_installed in packages.items() if not is_installed]:
+            raise UserError(f"tools are missing: apt-get install {' '.join(missing)}")
+        for name, words in programs.items():
+            arguments = (Path(__file__).with_name(word) if word.endswith(".c") else word for word in words.split())
+            await output_of("gcc", "-O2", "-o", directory / name, *arguments)
         return cls(directory)
 
-    async def run(self, url: str, load: Load, *, seconds: float = _TIMEOUT_SECONDS, count: int = 0) -> Sample:
-        """Apply ``load`` to the volume at ``url`` for ``seconds`` or ``count`` commands. Raises ProcessFailed."""
+    def _load_command(self, url: str, load: Load, seconds: float, count: int = 0) -> list[str]:
         options = asdict(load) | {"seconds": seconds, "count": count}
-        arguments = (f"{name}={float(value)}" for name, value in options.items())
-        return Sample(**json.loads(await output_of(self._directory / "load", url, INITIATOR, *arguments)))
+        program = self._directory / f"load-{url.partition(':')[0]}"
+        return [str(program), url, _INITIATOR, *(f"{name}={float(value)}" for name, value in options.items())]
+
+    async def run(self, url: str, load: Load, *, seconds: float = _TIMEOUT_SECONDS, count: int = 0) -> Sample:
+        """Apply ``load`` to an iSCSI or NBD volume for ``seconds`` or ``count`` commands. Raises ProcessFailed."""
+        output = await output_of(*self._load_command(url, load, seconds, count))
+        return Sample(**json.loads(output.splitlines()[-1]))
+
+    async def cost_per_command(self, url: str, load: Load, seconds: float, clock: Callable[[], float]) -> float:
+        """Return the advance of ``clock`` per command of ``load``, without the logins. Raises ProcessFailed."""
+        generator = await ChildProcess.start("load", self._load_command(url, load, seconds), self._directory)
+        try:
+            await generator.read_line()
+            cost, started = clock(), time.perf_counter()
+            if not (result := await generator.read_line()):
+                raise ProcessFailed(f"{load} on {url} failed:\n{generator.log_tail()}")
+            return (clock() - cost) / (time.perf_counter() - started) / Sample(**json.loads(result)).iops
+        finally:
+            await generator.kill()
 
     async def sweep(self, url: str, span: int, *, is_write: bool) -> None:
         """Read or write the first ``span`` bytes of a volume once."""
@@ -92,3 +124,28 @@ async def tgt(directory: Path, backing_store: Path | str, store_type: str = "rdw
         yield f"iscsi://{portal}/{_TGT_TARGET}/1"
     finally:
         await daemon.kill()  # tgtd ignores SIGTERM
+
+
+@asynccontextmanager
+async def replicating_qemu(directory: Path, primary: Path, secondary: Path) -> AsyncIterator[str]:
+    """Run a qemu-nbd that mirrors writes and flushes to a second one, and yield its URL. Raises ProcessFailed.
+
+    Its quorum driver has two children: the file ``primary``, which serves all reads, and an NBD connection with TLS.
+    """
+    (directory / "keys.psk").write_text(f"qemu:{secrets.token_hex(32)}\n")
+    async with AsyncExitStack() as stack:
+
+        async def serve(endpoint: str, *options: str) -> int:
+            port, credentials = free_port(), f"--object=tls-creds-psk,id=tls,endpoint={endpoint},dir={directory}"
+            common = "--persistent", "--shared=4", "--bind=127.0.0.1", f"--port={port}", "--cache=writeback"
+            server = await ChildProcess.start("qemu-nbd", ["qemu-nbd", *common, credentials, *options], directory)
+            stack.push_async_callback(server.kill)
+            await server.until_listening(port)
+            return port
+
+        link_port = await serve("server", "--tls-creds=tls", "--format=raw", str(secondary))
+        local = "driver=file", f"filename={primary}"
+        remote = "driver=nbd", "server.type=inet", "server.host=127.0.0.1", f"server.port={link_port}", "tls-creds=tls"
+        children = (f"children.{number}.{key}" for number, keys in enumerate((local, remote)) for key in keys)
+        image = ",".join(("driver=quorum", "vote-threshold=1", "read-pattern=fifo", *children))
+        yield f"nbd://127.0.0.1:{await serve('client', '--image-opts', image)}"

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
+KIB, MIB, GIB, TIB = 1 << 10, 1 << 20, 1 << 30, 1 << 40
 VOLUME_BYTES = 32 * GIB
 """The size of every volume. The backing files are sparse."""
 CACHED_BYTES = 128 * MIB
@@ -16,6 +16,7 @@ class Volume(StrEnum):
     """A volume under test. The pairs have TLS and a witness, and are stretched unless their name says otherwise."""
 
     TGT = "tgt"
+    QEMU = "QEMU"
     UNREPLICATED = "unreplicated"
     SHIM = "unreplicated, via shim"
     P_VOL = "P-VOL"
@@ -25,18 +26,20 @@ class Volume(StrEnum):
     ACTIVE_PASSIVE = "P-VOL, active/passive"
 
 
-def _size(length: int) -> str:
-    units = (GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB"), (1, "bytes")
+def format_size(length: int) -> str:
+    """Return ``length`` bytes in the largest unit that fits, rounded down."""
+    units = (TIB, "TiB"), (GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB"), (1, "bytes")
     return next(f"{length // unit} {name}" for unit, name in units if length >= unit)
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The commands of one run. ``load.c`` describes the fields, except for ``is_uncached``."""
+    """The commands of one run. ``load.h`` describes the fields, except for ``is_uncached``."""
 
     write_percent: int = 0
     length: int = 4 * KIB
     depth: int = 32
+    sessions: int = 1
     span: int = CACHED_BYTES
     is_sequential: bool = False
     is_flushed: bool = False
@@ -50,12 +53,13 @@ class Load:
         default = Load()
         kind = {0: "read", 100: "write"}.get(self.write_percent, f"{100 - self.write_percent} % reads")
         details = {
-            _size(self.length): self.length != default.length,
+            format_size(self.length): self.length != default.length,
             "sequential": self.is_sequential,
             "FUA": self.is_fua,
             "uncached": self.is_uncached,
-            f"over {_size(self.span)}": self.span != default.span,
+            f"over {format_size(self.span)}": self.span != default.span,
             f"depth {self.depth}": self.depth != default.depth,
+            f"{self.sessions} sessions": self.sessions != default.sessions,
             "reserved": self.is_reserved,
         }
         parts = [f"{kind} + flush" if self.is_flushed else kind]
@@ -83,10 +87,16 @@ class Row:
     run: Run
     reference: Run | None
     goal: float | None = None
+    has_qemu: bool = False
+    """Whether the replicating QEMU runs the load too."""
 
 
 def _versus_tgt(volume: Volume, load: Load, goal: float | None = None) -> Row:
     return Row(Run(volume, load), Run(Volume.TGT, load), goal)
+
+
+def _versus_tgt_and_qemu(load: Load, goal: float) -> Row:
+    return replace(_versus_tgt(Volume.P_VOL, load, goal), has_qemu=True)
 
 
 def _versus_link(volume: Volume, load: Load, goal: float) -> Row:
@@ -110,17 +120,17 @@ MAIN_ROWS = (
     _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_flushed=True), 1),
     _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_fua=True), 0.9),
     _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, span=VOLUME_BYTES), 1.5),
-    _versus_tgt(Volume.P_VOL, _RESERVED_READ, 1.5),
+    _versus_tgt_and_qemu(_RESERVED_READ, 1.5),
     _versus_tgt(Volume.S_VOL, _RESERVED_READ, 1.5),
-    _versus_tgt(Volume.P_VOL, _WRITE, 0.9),
-    _versus_tgt(Volume.P_VOL, _RESERVED_WRITE, 0.9),
+    _versus_tgt_and_qemu(_WRITE, 0.9),
+    _versus_tgt_and_qemu(_RESERVED_WRITE, 0.9),
     _versus_tgt(Volume.S_VOL, _RESERVED_WRITE, 0.7),
-    _versus_tgt(Volume.P_VOL, _WIDE_WRITE, 0.7),
-    _versus_tgt(Volume.P_VOL, replace(_WRITE, span=VOLUME_BYTES, depth=1), 0.3),
-    _versus_tgt(Volume.P_VOL, replace(_WIDE_WRITE, write_percent=30, length=8 * KIB), 0.9),
-    _versus_tgt(Volume.P_VOL, replace(_RESERVED_WRITE, depth=16, is_flushed=True), 0.5),
-    _versus_tgt(Volume.P_VOL, replace(_LONE_WRITE, is_flushed=True), 0.33),
-    _versus_tgt(Volume.P_VOL, replace(_RESERVED_WRITE, length=MIB, depth=8, span=2 * GIB, is_sequential=True), 0.5),
+    _versus_tgt_and_qemu(_WIDE_WRITE, 0.7),
+    _versus_tgt_and_qemu(replace(_WRITE, span=VOLUME_BYTES, depth=1), 0.3),
+    _versus_tgt_and_qemu(replace(_WIDE_WRITE, write_percent=30, length=8 * KIB), 0.9),
+    _versus_tgt_and_qemu(replace(_RESERVED_WRITE, depth=16, is_flushed=True), 0.5),
+    _versus_tgt_and_qemu(replace(_LONE_WRITE, is_flushed=True), 0.33),
+    _versus_tgt_and_qemu(replace(_RESERVED_WRITE, length=MIB, depth=8, span=2 * GIB, is_sequential=True), 0.5),
     _versus_link(Volume.DISTANT_P_VOL, _LONE_WRITE, 0.75),
     _versus_link(Volume.DISTANT_S_VOL, _LONE_WRITE, 0.75),
     _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, is_flushed=True), 0.33),
@@ -129,6 +139,16 @@ MAIN_ROWS = (
     _versus_link(Volume.DISTANT_P_VOL, replace(_RESERVED_READ, depth=1), 0.75),
 )
 """The loads of a cluster: replicated, reserved, large and flushed."""
+
+CHART_RUNS = {
+    Run(Volume.UNREPLICATED, _RESERVED_READ): "Unreplicated read",
+    Run(Volume.UNREPLICATED, _RESERVED_WRITE): "Unreplicated write",
+    Run(Volume.P_VOL, _RESERVED_READ): "Replicated read",
+    Run(Volume.P_VOL, _RESERVED_WRITE): "Replicated write",
+    Run(Volume.P_VOL, replace(_RESERVED_WRITE, depth=16, is_flushed=True)): "Replicated write + flush, depth 16",
+    Run(Volume.P_VOL, replace(_LONE_WRITE, is_flushed=True)): "Replicated write + flush, depth 1",
+}
+"""The main rows that the README's chart shows, with their titles."""
 
 OTHER_ROWS = (
     _versus_tgt(Volume.UNREPLICATED, replace(_READ, depth=1)),

@@ -6,22 +6,35 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from scripts.benchmark.programs import INITIATOR, Programs, Sample, tgt
-from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTES, Row, Run, Volume
+from scripts.benchmark.builds import THIS_BUILD, Build
+from scripts.benchmark.programs import Programs, Sample, replicating_qemu, tgt
+from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTES, Load, Row, Volume
+from scripts.benchmark.sites import Sites
 from scripts.harness.arrays import Array, Shim
-from scripts.harness.managed_sites import ManagedSites
+from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import running
-from target.management.setup.site_directory import SiteDirectory
 
 
 class Result(NamedTuple):
-    """The medians of a row's rounds. ``ratio`` is the median of the ratios within each round."""
+    """The medians of a row's rounds. Each ratio is the median of the ratios within each round.
+
+    The figures of QEMU and of the other build are None unless they were measured.
+    """
 
     iops: float
     median_us: float
     p99_us: float
     reference_iops: float
     ratio: float
+    qemu_iops: float | None = None
+    qemu_ratio: float | None = None
+    other_build_iops: float | None = None
+    other_build_ratio: float | None = None
+
+
+class _Server(NamedTuple):
+    volume: Volume
+    build: Build = THIS_BUILD
 
 
 class Servers:
@@ -31,29 +44,40 @@ class Servers:
         self._directory = directory
         self._programs = programs
         self._stack = stack
-        self._urls: dict[Volume, str] = {}
-        self._filled_bytes: dict[Volume, int] = {}
+        self._urls: dict[_Server, str] = {}
+        self._filled_bytes: dict[_Server, int] = {}
 
-    async def measure(self, row: Row, rounds: int, seconds: float) -> Result:
-        """Alternate between the row's run and its reference, because the speed of a machine drifts."""
-        samples, references = [], []
-        for _ in range(rounds):
-            samples.append(await self._sample(row.run, seconds))
-            if row.reference is None:
-                references.append(row.run.load.depth / ROUND_TRIP_SECONDS)
-            else:
-                references.append((await self._sample(row.reference, seconds)).iops)
-        ratio = median(sample.iops / reference for sample, reference in zip(samples, references, strict=True))
-        iops, median_us, p99_us = (median(values) for values in zip(*samples, strict=True))
-        return Result(iops, median_us, p99_us, median(references), round(ratio, 2))
+    async def measure(self, row: Row, rounds: int, seconds: float, other_build: Build | None = None) -> Result:
+        """Alternate between the row's run and the runs that it is compared with, because a machine's speed drifts."""
+        volume, load = row.run.volume, row.run.load
+        runs = {"own": (_Server(volume), load)}
+        if other_build is not None:
+            runs["other build"] = _Server(volume, other_build), load
+        if row.reference is not None:
+            runs["reference"] = _Server(row.reference.volume), row.reference.load
+        if row.has_qemu:
+            runs["QEMU"] = _Server(Volume.QEMU), load
+        samples: dict[str, list[Sample]] = {name: [] for name in runs}
+        for number in range(rounds):
+            for name in reversed(runs) if number % 2 else runs:
+                samples[name].append(await self._sample(*runs[name], seconds))
+        samples.setdefault("reference", [Sample(load.depth / ROUND_TRIP_SECONDS, 0, 0)] * rounds)
 
-    async def _sample(self, run: Run, seconds: float) -> Sample:
+        def compare(name: str) -> tuple[float, float]:
+            ratio = median(own.iops / other.iops for own, other in zip(samples["own"], samples[name], strict=True))
+            return median(sample.iops for sample in samples[name]), round(ratio, 2)
+
+        iops, median_us, p99_us = (median(values) for values in zip(*samples["own"], strict=True))
+        qemu, other = (compare(name) if name in samples else (None, None) for name in ("QEMU", "other build"))
+        return Result(iops, median_us, p99_us, *compare("reference"), *qemu, *other)
+
+    async def _sample(self, server: _Server, load: Load, seconds: float) -> Sample:
         """Put the page cache into the state that the load needs, and run the load."""
-        url, load = await self._url(run.volume), run.load
+        url = await self._url(server)
         data_bytes = load.span if load.is_uncached else CACHED_BYTES
-        if self._filled_bytes.get(run.volume, 0) < data_bytes:
+        if self._filled_bytes.get(server, 0) < data_bytes:
             await self._programs.sweep(url, data_bytes, is_write=True)
-            self._filled_bytes[run.volume] = data_bytes
+            self._filled_bytes[server] = data_bytes
         self._write_back(evict=load.is_uncached)
         if load.span == CACHED_BYTES:  # some virtual machines evict idle pages within minutes
             await self._programs.sweep(url, CACHED_BYTES, is_write=False)
@@ -61,63 +85,58 @@ class Servers:
 
     def _write_back(self, *, evict: bool) -> None:
         """Flush all backing files, so that the writes of one run do not slow down the next."""
-        for path in self._directory.rglob("*.img"):
+        for path in self._directory.rglob("*.vol"):
             with path.open("rb") as file:
                 os.fsync(file)
                 if evict:
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
-    async def _url(self, volume: Volume) -> str:
-        if volume not in self._urls:
-            self._urls |= await self._start(volume)
-        return self._urls[volume]
+    async def _url(self, server: _Server) -> str:
+        if server not in self._urls:
+            started = await self._start(*server)
+            self._urls |= {_Server(volume, server.build): url for volume, url in started.items()}
+        return self._urls[server]
 
-    async def _start(self, volume: Volume) -> dict[Volume, str]:
+    async def _start(self, volume: Volume, build: Build) -> dict[Volume, str]:
         """Start the servers of ``volume``, and return the URLs of all their volumes."""
-        directory = self._directory / volume.name.lower()
-        directory.mkdir()
-        image = directory / "data.img"
+        directory = self._directory / build.name / volume.name.lower()
+        directory.mkdir(parents=True)
+        image, enter = directory / "data.vol", self._stack.enter_async_context
         match volume:
             case Volume.TGT:
-                image.touch()
-                os.truncate(image, VOLUME_BYTES)
-                return {volume: await self._stack.enter_async_context(tgt(directory, image))}
+                return {volume: await enter(tgt(directory, _create_sparse(image)))}
+            case Volume.QEMU:
+                images = _create_sparse(image), _create_sparse(image.with_stem("copy"))
+                return {volume: await enter(replicating_qemu(directory, *images))}
             case Volume.UNREPLICATED:
                 options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}"
-                array = await self._stack.enter_async_context(running(Array(directory, *options, name="array")))
-                return {volume: array.urls[0]}
+                return {volume: (await enter(running(build.select(Array(directory, *options, name="array"))))).urls[0]}
             case Volume.SHIM:
-                portal = (await self._url(Volume.UNREPLICATED)).split("/")[2]
+                portal = (await self._url(_Server(Volume.UNREPLICATED, build))).split("/")[2]
                 options = "--listen=127.0.0.1:0", f"--array={portal}"
-                shim = await self._stack.enter_async_context(running(Shim(directory, *options, name="shim")))
-                return {volume: shim.urls[0]}
+                return {volume: (await enter(running(build.select(Shim(directory, *options, name="shim"))))).urls[0]}
             case Volume.ACTIVE_PASSIVE:
-                return {volume: (await self._start_pair(directory, "--replicated"))[0]}
+                return {volume: (await self._start_pair(build, directory, is_stretched=False))[0]}
             case Volume.P_VOL | Volume.S_VOL:
-                p_vol, s_vol = await self._start_pair(directory, "--stretched")
+                p_vol, s_vol = await self._start_pair(build, directory)
                 return {Volume.P_VOL: p_vol, Volume.S_VOL: s_vol}
             case Volume.DISTANT_P_VOL | Volume.DISTANT_S_VOL:
-                p_vol, s_vol = await self._start_pair(directory, "--stretched", is_distant=True)
+                p_vol, s_vol = await self._start_pair(build, directory, is_distant=True)
                 return {Volume.DISTANT_P_VOL: p_vol, Volume.DISTANT_S_VOL: s_vol}
 
-    async def _start_pair(self, directory: Path, kind: str, *, is_distant: bool = False) -> list[str]:
-        """Set up two sites and a pair as an operator would. Return the URLs of the P-VOL and the S-VOL."""
-        sites = await self._stack.enter_async_context(ManagedSites(directory))
-        if is_distant:
-            await self._delay_link(sites)
-        added = (await sites.berlin.pairctl("volume", "add", "data", str(VOLUME_BYTES), kind, "--json")).json()
-        (await sites.berlin.pairctl("host", "add", INITIATOR, "--volume", "data", "--no-chap", "--json")).json()
-        urls = {site["site"]: site["urls"][0] for site in added["sites"]}
-        return [urls["berlin"], urls["paris"]]
+    async def _start_pair(
+        self, build: Build, directory: Path, *, is_stretched: bool = True, is_distant: bool = False
+    ) -> tuple[str, str]:
+        """Start two sites with one pair. Return the URLs of the P-VOL and the S-VOL."""
+        pairs = [PairSpec("data", str(VOLUME_BYTES), stretched=is_stretched)]
+        sites = await self._stack.enter_async_context(
+            Sites.run(build, directory, self._programs, pairs, is_distant=is_distant)
+        )
+        await sites.create_pairs()
+        return sites.a.url(0), sites.b.url(0)
 
-    async def _delay_link(self, sites: ManagedSites) -> None:
-        """Put the delaying relay between berlin, which opens the link, and paris."""
-        assert sites.paris.options.link_port is not None
-        port = await self._stack.enter_async_context(self._programs.delayed(sites.paris.options.link_port))
-        await sites.berlin.stop()
-        drop_ins = SiteDirectory(sites.berlin.state)
-        link = drop_ins.read_all()["link"]
-        link["remote_copy"]["peer"] = f"127.0.0.1:{port}"
-        drop_ins.write({"link": link})
-        await sites.berlin.start()
-        await sites.linked()
+
+def _create_sparse(image: Path) -> Path:
+    image.touch()
+    os.truncate(image, VOLUME_BYTES)
+    return image

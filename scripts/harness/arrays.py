@@ -49,6 +49,8 @@ class Program:
         self.arguments = list(arguments)
         self.name = name
         self.root = root
+        self.installed_command: Sequence[str] = ()
+        """The command of another installation, which then runs instead of ``module``."""
         self.urls: list[str] = []
         """The lines that the program printed before ``ready``."""
         self._wrapper = wrapper
@@ -56,7 +58,7 @@ class Program:
 
     async def start(self) -> Self:
         """Start or restart the program and wait for ``ready``. Raises ProcessFailed, leaving no process behind."""
-        command = [*self._wrapper, sys.executable, "-m", self.module, *self.arguments]
+        command = [*self._wrapper, *(self.installed_command or (sys.executable, "-m", self.module)), *self.arguments]
         self._process = await ChildProcess.start(self.name, command, self.directory, self.root)
         try:
             self.urls = await self._process.until_ready(self.ready_seconds)

@@ -1,6 +1,6 @@
 """Two arrays with pairs between them, and a replication link that can be cut."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Generic, Self, TypeVar
@@ -25,7 +25,8 @@ class SiteArray(Array):
 
     A pair's index in ``pairs`` is its LUN. ``listen`` and ``peer`` are the ``host:port`` addresses of the replication
     link, and ``witness`` is a URL. The portal defaults to a free loopback port in the default portal group; ``tag``
-    puts it in another group. Ports and the state directory, ``state``, stay the same across restarts.
+    puts it in another group. ``link_keys`` are further keys of ``[remote_copy]``. Ports and the state directory,
+    ``state``, stay the same across restarts.
     """
 
     def __init__(
@@ -39,6 +40,7 @@ class SiteArray(Array):
         *,
         portal: Portal | None = None,
         tag: int | None = None,
+        link_keys: Mapping[str, object] | None = None,
         wrapper: Sequence[str] = (),
     ) -> None:
         self.config = directory / f"site-{site}.toml"
@@ -47,12 +49,13 @@ class SiteArray(Array):
         self.state = directory / f"state-{site}"
         self._portal = portal or Portal(("127.0.0.1", free_port()), f"iqn.2026-11.org.pairvol:{site}")
         portals = [f"{self.address[0]}:{self.port}"]
+        peer_serial = SERIALS["b" if site == "a" else "a"]
         sections = [
             section(
                 "[array]", iqn=self.iqn, serial=SERIALS[site], state_dir=self.state, portals=[] if tag else portals
             ),
             section("[[portal_groups]]", tag=tag, portals=portals) if tag else "",
-            section("[remote_copy]", listen=listen, peer=peer, peer_serial=SERIALS["b" if site == "a" else "a"]),
+            section("[remote_copy]", listen=listen, peer=peer, peer_serial=peer_serial, **link_keys or {}),
             section("[witness]", endpoints=[witness]) if witness else "",
             *(pair.sections(site, lun) for lun, pair in enumerate(pairs)),
         ]

@@ -9,7 +9,7 @@ pairvol_package_table() {
 iscsi-test-cu libiscsi-bin libiscsi's conformance suite
 tgtd tgt the reference target of the benchmarks
 nbdkit nbdkit NBD volumes
-qemu-img qemu-utils QEMU's iSCSI initiator
+qemu-img qemu-utils QEMU's iSCSI initiator, and the replicating peer of the benchmarks
 /usr/lib/*/qemu/block-iscsi.so qemu-block-extra QEMU's iSCSI initiator
 mosquitto mosquitto MQTT events with a real broker
 etcd etcd-server the witness of stretched pairs
@@ -33,6 +33,7 @@ unshare util-linux Linux guests
 gcc gcc cython-iscsi and the benchmarks' load generator
 /usr/include/string.h libc6-dev cython-iscsi and the benchmarks' load generator
 /usr/include/iscsi/iscsi.h libiscsi-dev cython-iscsi and the benchmarks' load generator
+/usr/include/libnbd.h libnbd-dev the benchmarks' load generator
 $headers/Python.h python3-dev cython-iscsi, an independent initiator
 TABLE
 }

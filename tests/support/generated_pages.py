@@ -1,7 +1,7 @@
 """Generators for the parts of the documentation that are derived from the code.
 
 A page marks such a part with ``<!-- generated: NAME -->`` and ``<!-- end -->``. ``test_pages.py`` fails if a part is
-out of date; ``python -m tests.support.generated_pages`` updates all of them.
+out of date; ``python -m tests.support.generated_pages`` updates all of them, and the README's chart.
 """
 
 import ast
@@ -19,7 +19,8 @@ from tempfile import TemporaryDirectory
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from scripts.benchmark.report import PAGE_PARTS, PUBLISHED, Report
+from scripts.benchmark import chart
+from scripts.benchmark.report import CHART, PAGE_PARTS, PUBLISHED, Report
 from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
@@ -31,7 +32,7 @@ from target.management.web.metrics import render_metrics
 from target.management.web.status import build_status
 from target.replication.data_path.host_access import ACCESS_TABLE
 from target.testing import ArrayPair
-from tests.support.pages import pages
+from tests.support.pages import ROOT, pages
 
 UPDATE_COMMAND = "python -m tests.support.generated_pages"
 _GENERATED = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -175,6 +176,11 @@ GENERATORS: dict[str, Callable[[], str]] = {
 }
 
 
+def draw_chart() -> str:
+    """Return the up-to-date contents of the file ``CHART``."""
+    return chart.draw(Report.load(PUBLISHED).chart_groups())
+
+
 def regenerate(text: str) -> str:
     """Return the text of a page with its generated parts up to date."""
     return _GENERATED.sub(lambda part: f"{part[1]}\n{GENERATORS[part[2]]()}\n{part[3]}", text)
@@ -182,6 +188,7 @@ def regenerate(text: str) -> str:
 
 if __name__ == "__main__":
     logging.disable()  # the arrays that export the metrics log their shutdown
+    (ROOT / CHART).write_text(draw_chart())
     for each in pages():
         if (updated := regenerate(each.text)) != each.text:
             each.path.write_text(updated)

@@ -8,6 +8,7 @@ import pytest
 
 from initiator_shim.pairctl.commands.table import COMMANDS
 from initiator_shim.pairctl.display import PairUnit, as_json
+from scripts.benchmark.report import CHART
 from storage_model.health.report import Kind
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import FrameType
@@ -16,7 +17,7 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense_codes import AscAscq
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
-from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, regenerate
+from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, draw_chart, regenerate
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
 
 ARCHITECTURE, WIRE_FORMATS = page("target/README.md"), page("storage_model/README.md")
@@ -66,6 +67,10 @@ def test_sense_codes_in_the_text_exist(each: Page) -> None:
 @every_page
 def test_generated_parts_are_up_to_date(each: Page) -> None:
     assert each.text == regenerate(each.text), f"run {UPDATE_COMMAND}"
+
+
+def test_chart_is_up_to_date() -> None:
+    assert (ROOT / CHART).read_text() == draw_chart(), f"run {UPDATE_COMMAND}"
 
 
 def test_every_generator_is_used() -> None:

@@ -12,13 +12,14 @@ from pathlib import Path
 import pytest
 
 from scripts.benchmark import __main__ as command
-from scripts.benchmark import operations
-from scripts.benchmark.programs import Programs
+from scripts.benchmark import operations, scale
+from scripts.benchmark.builds import THIS_BUILD
+from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
 from scripts.benchmark.servers import Result, Servers
 from scripts.harness.arrays import Array
-from scripts.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed, running
+from scripts.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed, running
 from scripts.harness.waiting import wait_until
 
 SHORT = "--rounds=1", "--seconds=0.1"
@@ -66,6 +67,52 @@ def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp
     assert processes_in(directory) == [] and list(directory.iterdir()) == []
 
 
+def test_other_build_runs_without_the_modules_of_this_checkout(
+    tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    array, results = tmp_path / "pairvol-array", tmp_path / "results.json"
+    array.write_text(f'#!/bin/sh\necho "[$PYTHONPATH]" >{tmp_path}/path\nexec {sys.executable} -m target "$@"\n')
+    array.chmod(0o755)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    options = f"--directory={tmp_path}", f"--json={results}", f"--against={tmp_path}"
+    assert command.main([*SHORT, *options, "--only", "unreplicated: write, FUA"]) == 0
+    (result,) = Report.load(results).rows.values()
+    assert result.other_build_iops is not None and result.qemu_iops is None
+    assert result.other_build_ratio == pytest.approx(result.iops / result.other_build_iops, abs=0.01)
+    assert (tmp_path / "path").read_text() == "[]\n"
+
+
+async def test_qemu_writes_both_files(require_tool: Callable[[str], str], tools: None, tmp_path: Path) -> None:
+    require_tool("qemu-nbd")
+    programs, files = await Programs.build(tmp_path, needs_qemu=True), (tmp_path / "primary", tmp_path / "secondary")
+    for file in files:
+        file.write_bytes(bytes(MIB))
+    async with replicating_qemu(tmp_path, *files) as url:
+        await programs.run(url, Load(write_percent=100, span=MIB, is_sequential=True, is_flushed=True), count=40)
+        await programs.run(url, Load(span=MIB), count=40)
+    primary, secondary = (file.read_bytes() for file in files)
+    assert primary == secondary
+    assert [block for block in range(256) if any(primary[block * 4 * KIB : (block + 1) * 4 * KIB])] == list(range(40))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "count"), [("volumes", 12), ("sessions", 2), ("verify", 3), ("snapshot", 2), ("zeroing", 2)]
+)
+def test_scale_experiment_reports_its_figures(
+    require_tool: Callable[[str], str], tools: None, tmp_path: Path, name: str, count: int
+) -> None:
+    require_tool("qemu-io")
+    require_tool("etcd")
+    directory, results = tmp_path / "volumes", tmp_path / "results.json"
+    directory.mkdir()
+    options = f"--directory={directory}", f"--json={results}", f"--size={scale.MIN_SIZE}"
+    assert command.main([*SHORT, *options, "--scale", name]) == 0
+    report = Report.load(results)
+    assert len(report.scale) == count and report.rows == {}
+    assert processes_in(directory) == [] and list(directory.iterdir()) == []
+
+
 @pytest.mark.parametrize(("ratios", "status"), [([1.0], 0), ([0.9, 0.9, 0.9, 1.0], 0), ([0.9, 0.9, 0.9, 0.9], 1)])
 def test_check_fails_only_if_every_attempt_misses_the_limit(
     tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ratios: list[float], status: int
@@ -98,7 +145,13 @@ async def test_sigterm_stops_the_servers_and_removes_the_volumes(tools: None, tm
 
 @pytest.mark.parametrize(
     ("argument", "message"),
-    [("--only=nothing", "no row has that"), ("--rounds=0", "at least 1"), ("--directory=/none", "not a writable")],
+    [
+        ("--only=nothing", "no row has that"),
+        ("--rounds=0", "at least 1"),
+        ("--directory=/none", "not a writable"),
+        ("--size=2", "at most 1"),
+        ("--against=/none", "no pairvol-array"),
+    ],
 )
 def test_invalid_argument_is_rejected(argument: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main([argument]) == 2
@@ -139,11 +192,11 @@ async def test_relay_delivers_a_long_stream_unchanged(programs: Programs) -> Non
 
 
 async def test_resync_sends_little_more_than_the_overwritten_regions(programs: Programs, tmp_path: Path) -> None:
-    figures = await operations.copies(tmp_path, programs, 32 * MIB)
+    figures = await operations.copies(THIS_BUILD, tmp_path, programs, 32 * MIB)
     assert 0.5 < float(figures["bytes sent by that resync per byte written"]) <= 1.2  # a region may be hit twice
 
 
 @pytest.mark.slow
 async def test_reserve_is_timed_at_both_sites(tmp_path: Path) -> None:
-    (figure,) = (await operations.reserves(tmp_path, 6)).values()
+    (figure,) = (await operations.reserves(THIS_BUILD, tmp_path, 6)).values()
     assert float(figure.split()[0]) > 0
