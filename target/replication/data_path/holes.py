@@ -8,6 +8,7 @@ from storage_model.protocol.copy_frames import decode_holes, encode_holes
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from storage_model.volume import Buffer, Volume
 from target.replication.link.interface import LinkDown
+from target.replication.replica.disk_health import DiskWatchdog
 from target.replication.replica.replica import Replica
 from target.runtime.background_tasks import gather_all
 
@@ -19,7 +20,7 @@ class PeerDiskError(LinkDown):
     """The peer failed a request because of its disk, not because the pair or the link has changed."""
 
 
-async def find_holes(volume: Volume, start: int, end: int) -> tuple[Extents, int]:
+async def find_holes(volume: Volume | DiskWatchdog, start: int, end: int) -> tuple[Extents, int]:
     """Return the holes of at least one region from byte ``start`` on, and the offset at which the search has ended.
 
     That offset is after ``start``, and at most ``end``. Raises VolumeError.
@@ -54,12 +55,15 @@ async def find_peer_holes(replica: Replica, start: int, end: int, flags: int = 0
         raise LinkDown(str(error)) from None
 
 
-async def find_common_holes(replica: Replica, start: int, end: int) -> tuple[Extents, int]:
-    """Like :func:`find_holes`, but return only the holes that both replicas have. Raises LinkDown or VolumeError."""
+async def find_common_holes(replica: Replica, disk: Volume | DiskWatchdog, start: int, end: int) -> tuple[Extents, int]:
+    """Return the holes that both the local ``disk`` and the S-VOL have, like :func:`find_holes`.
+
+    Raises LinkDown or VolumeError.
+    """
     peer_holes, end = await find_peer_holes(replica, start, end)
     if not peer_holes:
         return (), end
-    holes, end = await find_holes(replica.volume, start, end)
+    holes, end = await find_holes(disk, start, end)
     return intersect_extents(holes, peer_holes), end
 
 

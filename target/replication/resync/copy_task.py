@@ -172,7 +172,7 @@ class CopyTask:
                     return
                 held = await replica.range_lock.acquire_exclusive(start, end)
                 try:
-                    holes, start = await find_common_holes(replica, start, end)
+                    holes, start = await find_common_holes(replica, replica.volume, start, end)
                     for low, high in holes:
                         self._on_hole_skipped(range(-(-low // REGION_BYTES), high // REGION_BYTES))
                 finally:

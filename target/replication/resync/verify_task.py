@@ -1,32 +1,37 @@
 """Online verification: compares the two replicas by exchanging region digests while hosts keep running. [C]
 
-Each chunk is compared under the range lock. A chunk that is being written is retried at the end, and counted as busy if
-it is being written again. Regions that differ are stored as *mismatches*, apart from the dirty bitmap. No data is
-changed, because only an operator can decide which side is correct.
+Holes that both replicas have are skipped, and several chunks of the rest are in flight, as in a resync. Each chunk is
+compared under the range lock. A piece of it that is being written is retried at the end, and counted as busy if it is
+being written again. Regions that differ are stored as *mismatches*, apart from the dirty bitmap. No data is changed,
+because only an operator can decide which side is correct.
 """
 
 import logging
-from collections.abc import Iterable
+from asyncio import TaskGroup
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.extents import Extents, cover_extents, subtract_extent
+from storage_model.pair.extents import Extents, cover_extents, find_gaps, subtract_extent
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.volume import VolumeError
 from target.replication.data_path.comparison import find_differences
 from target.replication.data_path.copy_report import send_report
+from target.replication.data_path.holes import find_common_holes
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
-from target.replication.replica.throttle import VerifyProgress
+from target.replication.replica.throttle import CopyWindow, VerifyProgress
+from target.replication.resync.copy_task import CHUNK_REGIONS, COMPARISON_SECONDS, MAX_COMPARISONS_IN_FLIGHT
 
 log = logging.getLogger("pairvol.pair")
 
-CHUNK_REGIONS = 4
-"""The number of regions per DIGEST request (256 KiB). A host write waits for at most one such chunk."""
-MAX_RETRIED_CHUNKS = 1024
-"""The maximum number of busy chunks that are retried. Further busy chunks are only counted."""
+PIECE_REGIONS = 4
+"""The unit of the window (256 KiB). A busy chunk is split into such pieces, so that a hot spot hides little data."""
+MAX_RETRIED_PIECES = 1024
+"""The maximum number of busy pieces that are retried. Further busy pieces are only counted."""
 
 
 class VerifyTask:
@@ -37,67 +42,113 @@ class VerifyTask:
         self._primary = primary
         self.progress = replica.copy.begin_verify(replica.dirty.bitmap.region_count)
         self._epoch = replica.record.committed.epoch
+        self._window = CopyWindow(MAX_COMPARISONS_IN_FLIGHT, CHUNK_REGIONS // PIECE_REGIONS, COMPARISON_SECONDS)
+        self._busy_pieces: list[range] = []
 
     async def run(self) -> VerifyProgress:
         """Compare all regions and return the counts. Stop early if the pair changes, the link fails or a read fails."""
-        progress, count = self.progress, self.progress.total_regions
-        chunks = (range(first, min(first + CHUNK_REGIONS, count)) for first in range(0, count, CHUNK_REGIONS))
-        try:
-            for chunk in await self._compare_chunks(chunks, MAX_RETRIED_CHUNKS):
-                progress.busy += len(chunk) * (not await self._compare(chunk))
-        except (LinkDown, VolumeError) as error:
-            progress.abort_reason = str(error)
+        progress, position = self.progress, 0
+        async with TaskGroup() as group:
+            with self._aborting_on_error():
+                while position < progress.total_regions and not progress.abort_reason:
+                    runs, position = await self._skip_holes(position)
+                    for first, stop in runs:
+                        await self._start_chunks(group, range(first, stop))
+        with self._aborting_on_error():
+            for piece in () if progress.abort_reason else self._busy_pieces:
+                progress.busy += len(piece) * (not await self._try_compare(piece))
         progress.is_done = True
         log.info("pair %s: verification ended: %s", self._replica.identity.name, progress.summary())
         return progress
 
-    async def _compare_chunks(self, chunks: Iterable[range], limit: int) -> list[range]:
-        """Compare ``chunks``, and return up to ``limit`` busy ones for a retry."""
-        retries: list[range] = []
-        for chunk in chunks:
-            await self._replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
-            if not await self._compare(chunk):
-                if len(retries) < limit:
-                    retries.append(chunk)
-                else:
-                    self.progress.busy += len(chunk)
-        return retries
+    @contextmanager
+    def _aborting_on_error(self) -> Iterator[None]:
+        """Record the first error. The other chunks are not cancelled, because one may be storing its result."""
+        try:
+            yield
+        except (LinkDown, VolumeError) as error:
+            self.progress.abort_reason = self.progress.abort_reason or str(error)
 
-    async def _compare(self, chunk: range) -> bool:
-        """Compare one chunk.
-
-        Return False if it is being written. Raises LinkDown if the pair or the link has changed.
-        """
+    @asynccontextmanager
+    async def _in_gate(self) -> AsyncIterator[None]:
+        """Exclude pair changes during the block. Raises LinkDown if the pair has already changed."""
         replica = self._replica
         await replica.host_gate.enter()
         try:
-            committed = replica.record.committed
             if (
-                committed.epoch != self._epoch
+                replica.record.committed.epoch != self._epoch
                 or replica.role is not PairRole.P_VOL
                 or replica.state is not PairState.PAIR
             ):
                 raise LinkDown("the pair changed during the verification")
-            start = chunk.start * REGION_BYTES
-            end = min(chunk.stop * REGION_BYTES, replica.size_bytes)
+            yield
+        finally:
+            replica.host_gate.leave()
+
+    async def _skip_holes(self, first: int) -> tuple[Extents, int]:
+        """Count the whole chunks from region ``first`` on that are holes on both replicas as compared.
+
+        Return the other runs of regions, and the region at which the search has ended. The search needs no range lock,
+        because a host that changes a block between the two queries changes it on both replicas.
+        """
+        replica, chunk_bytes = self._replica, CHUNK_REGIONS * REGION_BYTES
+        async with self._in_gate():
+            holes, end = await find_common_holes(
+                replica, replica.watched_disk, first * REGION_BYTES, replica.size_bytes
+            )
+            chunks = (range(-(-low // chunk_bytes), high // chunk_bytes) for low, high in holes)
+            skipped = tuple((each.start * CHUNK_REGIONS, each.stop * CHUNK_REGIONS) for each in chunks if each)
+            for low, high in skipped:
+                await self._store_result(low * REGION_BYTES, high * REGION_BYTES, [])
+                self.progress.compared += high - low
+        stop = min(-(-end // chunk_bytes) * CHUNK_REGIONS, self.progress.total_regions)
+        return find_gaps(skipped, first, stop), stop
+
+    async def _start_chunks(self, group: TaskGroup, run: range) -> None:
+        """Start comparing the regions ``run``, as the window and the rate limit allow. No chunk crosses a span."""
+        while run and not self.progress.abort_reason:
+            await self._window.acquire()
+            chunk = run[: min(self._window.chunk_regions * PIECE_REGIONS, CHUNK_REGIONS - run.start % CHUNK_REGIONS)]
+            run = run[len(chunk) :]
+            await self._replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
+            group.create_task(self._compare_chunk(chunk)).add_done_callback(lambda _: self._window.release())
+
+    async def _compare_chunk(self, chunk: range) -> None:
+        with self._aborting_on_error():
+            if await self._try_compare(chunk):
+                return
+            for start in range(0, len(chunk), PIECE_REGIONS):
+                if await self._try_compare(piece := chunk[start : start + PIECE_REGIONS]):
+                    continue
+                if len(self._busy_pieces) < MAX_RETRIED_PIECES:
+                    self._busy_pieces.append(piece)
+                else:
+                    self.progress.busy += len(piece)
+
+    async def _try_compare(self, regions: range) -> bool:
+        """Compare ``regions``, or return False if they are being written. Raises LinkDown or VolumeError."""
+        replica = self._replica
+        async with self._in_gate():
+            start, end = regions.start * REGION_BYTES, min(regions.stop * REGION_BYTES, replica.size_bytes)
             held = replica.range_lock.try_acquire_exclusive(start, end)
             if held is None:
                 return False
             try:
-                await self._compare_locked(chunk, start, end - start)
+                await self._compare_locked(regions, start, end)
             finally:
                 replica.range_lock.release(held)
-        finally:
-            replica.host_gate.leave()
         return True
 
-    async def _compare_locked(self, chunk: range, start: int, length: int) -> None:
-        replica = self._replica
-        differing = [offset // REGION_BYTES for offset in await find_differences(replica, chunk, DigestFlag.NONE)]
-        await self._store_result(start, start + length, differing)
+    async def _compare_locked(self, regions: range, start: int, end: int) -> None:
+        replica, clock = self._replica, self._replica.copy.throttle.clock
+        pieces = -(-len(regions) // PIECE_REGIONS)
+        in_flight, started_at = self._window.on_sent(pieces), clock()
+        differing = [offset // REGION_BYTES for offset in await find_differences(replica, regions, DigestFlag.NONE)]
+        self._window.on_acked(pieces, in_flight, clock() - started_at)
+        await self._store_result(start, end, differing)
         self.progress.differing += len(differing)
-        self.progress.compared += len(chunk)
-        self.progress.speed.add(length, replica.copy.throttle.clock())
+        self.progress.compared += len(regions)
+        self.progress.speed.add(end - start, clock())
 
     async def _store_result(self, start: int, end: int, differing: list[int]) -> None:
         """Durably record that only the regions ``differing`` differ between the bytes ``start`` and ``end``."""

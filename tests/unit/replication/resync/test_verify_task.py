@@ -1,7 +1,7 @@
 """Online verification: differing regions are counted and stored for a repair; regions being written are not."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 
 import pytest
 
@@ -13,13 +13,17 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import VerifyState
 from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import Extent
 from target.replication.replica.throttle import Throttle
-from target.replication.resync.verify_task import CHUNK_REGIONS
+from target.replication.resync.copy_task import CHUNK_REGIONS, MAX_COMPARISONS_IN_FLIGHT
+from target.replication.resync.verify_task import PIECE_REGIONS
+from tests.support.two_sites import array
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block, no_delay
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import Pair
 
 PER_REGION = REGION_BYTES // BLOCK
+LARGE_REGIONS = (1 << 20) + 3
 
 
 @pytest.fixture
@@ -27,6 +31,25 @@ async def pair() -> AsyncIterator[Pair]:
     async with Pair() as pair:
         await pair.mirror()
         yield pair
+
+
+@pytest.fixture
+async def large(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
+    monkeypatch.setattr(array, "REGIONS", LARGE_REGIONS)
+    async with Pair() as pair:
+        await pair.mirror()
+        yield pair
+
+
+async def fill(pair: Pair, regions: int) -> None:
+    """Allocate one block in each of the first ``regions`` on both replicas."""
+    for site in (pair.a, pair.b):
+        for region in range(regions):
+            await site.disk.volume.write(region * REGION_BYTES, block("data"))
+
+
+def count_digest_requests(pair: Pair) -> int:
+    return sum(frame.type is FrameType.DIGEST for frame in pair.wire.delivered)
 
 
 async def corrupt_s_vol(pair: Pair, *regions: int) -> None:
@@ -106,7 +129,7 @@ async def test_crash_after_a_verify_under_load_leaves_the_mismatch_alone(
     save_mismatches = pair.a.replica.save_mismatches
 
     async def write_and_save(compute: Callable[[PairRecord], Extents]) -> None:
-        assert await pair.a.write(CHUNK_REGIONS * PER_REGION, "activates the extent")
+        assert await pair.a.write(PIECE_REGIONS * PER_REGION, "activates the extent")
         await save_mismatches(compute)
 
     monkeypatch.setattr(pair.a.replica, "save_mismatches", write_and_save)
@@ -132,20 +155,22 @@ async def test_verify_clears_a_mismatch_that_a_host_has_overwritten(pair: Pair) 
     assert mismatches(pair.a) == mismatches(pair.b) == []
 
 
-async def test_region_with_write_in_flight_counts_as_busy_not_differing(pair: Pair) -> None:
+async def test_region_with_write_in_flight_counts_as_busy_not_differing(large: Pair) -> None:
+    pair = large
+    await fill(pair, 128)
     pair.b.disk.volume.hold("write")
-    writing = asyncio.create_task(pair.a.write(0, "at the P-VOL, not yet at the S-VOL"))
+    writing = asyncio.create_task(pair.a.write(100 * PER_REGION, "at the P-VOL, not yet at the S-VOL"))
     await pair.quiet()
     progress = pair.a.control.verify()
     await pair.quiet()
     assert progress.is_done
-    assert (progress.compared, progress.busy, progress.differing) == (REGIONS - CHUNK_REGIONS, CHUNK_REGIONS, 0)
+    assert (progress.compared, progress.busy, progress.differing) == (LARGE_REGIONS - PIECE_REGIONS, PIECE_REGIONS, 0)
     pair.b.disk.volume.release("write")
     assert await writing
 
 
 async def test_busy_region_is_tried_again(pair: Pair) -> None:
-    await pair.a.write(CHUNK_REGIONS * PER_REGION, "holes are not read")
+    await pair.a.write(PIECE_REGIONS * PER_REGION, "holes are not read")
     pair.b.disk.volume.hold("write")
     writing = asyncio.create_task(pair.a.write(0, "slow"))
     await pair.quiet()
@@ -165,7 +190,7 @@ async def test_verify_blocks_host_writes_only_in_current_chunk(pair: Pair) -> No
     pair.b.disk.volume.hold("read")
     progress = pair.a.control.verify()
     await pair.quiet()
-    assert await asyncio.wait_for(pair.a.write(CHUNK_REGIONS * PER_REGION, "elsewhere"), 5)
+    assert await asyncio.wait_for(pair.a.write(PIECE_REGIONS * PER_REGION, "elsewhere"), 5)
     held = asyncio.create_task(pair.a.write(0, "where it looks"))
     await pair.quiet()
     assert not held.done()
@@ -242,3 +267,48 @@ async def test_verify_aborts_on_link_loss_or_split(pair: Pair, cause: str) -> No
     await pair.quiet()
     assert progress.is_done and progress.abort_reason
     assert progress.compared < REGIONS and progress.differing == 0
+
+
+async def test_common_holes_are_skipped_and_data_opposite_a_hole_is_found(large: Pair) -> None:
+    await large.a.disk.volume.write(70_000 * REGION_BYTES, block("rot"))
+    await corrupt_s_vol(large, 5000, LARGE_REGIONS - 1)
+    progress = large.a.control.verify()
+    await large.quiet()
+    assert count_digest_requests(large) < 3 * CHUNK_REGIONS
+    assert (progress.is_done, progress.compared, progress.differing) == (True, LARGE_REGIONS, 3)
+    assert mismatches(large.a) == [5000, 70_000, LARGE_REGIONS - 1]
+
+
+async def test_mismatch_that_has_become_a_hole_is_cleared(large: Pair) -> None:
+    await find_mismatch(large, 5000)
+    assert mismatches(large.a) == [5000]
+    await large.a.lu.volume.unmap(5000 * REGION_BYTES, REGION_BYTES)
+    large.a.control.verify()
+    await large.quiet()
+    assert mismatches(large.a) == mismatches(large.b) == []
+
+
+async def test_search_for_holes_continues_in_a_fragmented_volume(large: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    regions = list(range(37, 2000, 37))
+    await corrupt_s_vol(large, *regions)
+    block_status = large.b.replica.volume.block_status
+
+    async def first_extent(offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        return (await block_status(offset_bytes, length_bytes))[:1]
+
+    monkeypatch.setattr(large.b.replica.volume, "block_status", first_extent)
+    progress = large.a.control.verify()
+    await large.quiet()
+    assert progress.compared == LARGE_REGIONS and mismatches(large.a) == regions
+
+
+async def test_several_chunks_are_in_flight(large: Pair) -> None:
+    await fill(large, 1024)
+    large.wire.delivered.clear()
+    with large.wire.delay_frames_from("b", once=lambda: count_digest_requests(large) > 32):
+        progress = large.a.control.verify()
+        await large.quiet()
+        locked_bytes = sum(held.end - held.first for held in large.a.replica.range_lock.exclusive)
+        assert locked_bytes > MAX_COMPARISONS_IN_FLIGHT // 2 * CHUNK_REGIONS * REGION_BYTES
+    await large.quiet()
+    assert (progress.compared, progress.differing) == (LARGE_REGIONS, 0)
