@@ -113,7 +113,7 @@ class DirtyRegions:
         ``regions`` may have duplicates, and must stay unchanged until it is passed to :meth:`end_write`.
         """
         recent, extent_regions = self._extents.recent, self._extent_regions
-        for region in regions:
+        for region in regions if type(regions) is not range else self._sample_extents(regions):
             if region // extent_regions not in recent and not self._is_covered(region):
                 return False
         if self._checkpoint_ended is not None and self.needs_checkpoint:
@@ -162,7 +162,7 @@ class DirtyRegions:
         """Mark ``regions`` out of sync, for example before an unmirrored write. They are durably dirty on return."""
         self._out_of_sync.set_each(regions)
         self._was_written = True
-        if not all(map(self._is_covered, regions)):
+        if not all(map(self._is_covered, self._sample_extents(regions))):
             await self._activate(regions)
 
     def take_rewritten(self) -> bool:
@@ -171,6 +171,12 @@ class DirtyRegions:
         return was_rewritten
 
     # Active extents
+
+    def _sample_extents(self, regions: Collection[int]) -> Iterable[int]:
+        """Return regions that stand for all ``regions`` in their extents. An unmap has thousands in each."""
+        if type(regions) is not range or len(regions) < 3 or self._mismatches:
+            return regions
+        return [*regions[:: self._extent_regions], regions[-1]]
 
     def _is_covered(self, region: int) -> bool:
         """Return True if an active extent makes ``region`` durably dirty, and count that extent as used."""
@@ -183,13 +189,13 @@ class DirtyRegions:
             self._extents.recent.discard(extent)  # the extent has a mismatch, so each write must be checked
         return True
 
-    async def _activate(self, regions: Iterable[int]) -> None:
+    async def _activate(self, regions: Collection[int]) -> None:
         """Activate the extents of ``regions``, and save.
 
         The regions are already dirty in memory, so they stay in the file even if an extent is deactivated meanwhile.
         """
         extent_count = -(-self._out_of_sync.region_count // self._extent_regions)
-        for region in regions:
+        for region in self._sample_extents(regions):
             extent = region // self._extent_regions
             if self._excluded.clear(region):
                 self._extents.deactivate([extent])  # the file lacks this region of the extent

@@ -172,3 +172,28 @@ async def test_save_exact_waits_for_a_removal_that_is_already_being_saved(
     store.running.set()
     await asyncio.gather(first, second)
     assert stored(store) == [0]
+
+
+@pytest.mark.parametrize("is_mirrored", [True, False])
+async def test_long_range_is_checked_once_per_extent(
+    dirty: DirtyRegions, store: BitmapStore, monkeypatch: pytest.MonkeyPatch, is_mirrored: bool
+) -> None:
+    activate, activated = active_extents.ActiveExtents.activate, list[int]()
+
+    def record(extents: active_extents.ActiveExtents, extent: int, extent_count: int) -> None:
+        activated.append(extent)
+        activate(extents, extent, extent_count)
+
+    monkeypatch.setattr(active_extents.ActiveExtents, "activate", record)
+    regions = range(EXTENT_REGIONS - 1, 3 * EXTENT_REGIONS + 1)
+    await (dirty.begin_write if is_mirrored else dirty.mark_out_of_sync)(regions)
+    assert len(activated) <= 5 and stored(store) == list(range(4 * EXTENT_REGIONS))
+    assert not dirty.try_begin_write(range(3 * EXTENT_REGIONS + 5, 4 * EXTENT_REGIONS + 1))
+
+
+async def test_long_range_makes_a_mismatch_inside_it_durably_dirty(dirty: DirtyRegions, store: BitmapStore) -> None:
+    dirty.exclude_mismatches(((5 * REGION_BYTES, 6 * REGION_BYTES),))
+    await write(dirty, 0)
+    assert 5 not in stored(store)
+    await dirty.begin_write(range(10))
+    assert 5 in stored(store)
