@@ -81,7 +81,7 @@ class RbdSnapshots:
     def is_preserved(self, offset_bytes: int, length_bytes: int) -> bool:
         return True
 
-    async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
+    async def preserve(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Do nothing, because the OSDs copy the old data."""
 
     def expect_writes(self, regions: DirtyBitmap) -> None:

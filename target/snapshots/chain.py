@@ -10,7 +10,7 @@ import re
 from asyncio import Lock, Semaphore, Task, create_task, gather, shield
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice, takewhile
+from itertools import islice, starmap, takewhile
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotRecord, SnapshotState
@@ -25,6 +25,7 @@ from storage_model.volume import (
     Volume,
     VolumeError,
 )
+from target.runtime.background_tasks import gather_all
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
 from target.snapshots.overlay import Overlays
 from target.snapshots.side_file import SideFile, SideFileDamaged, count_regions, has_copies, list_runs, side_file_bytes
@@ -102,6 +103,7 @@ class SnapshotChain:
         self._receiver_bits = bytearray()
         self._newest: list[SideFile] = []  # the receiver and the files after it; their regions need no copy
         self._copies: dict[int, Task[None]] = {}  # by region
+        self._open_batch: dict[SideFile, list[int]] = {}  # the regions of the newest copy, until it starts
         self._expected: DirtyBitmap | None = None
         self._copy_slots = Semaphore(_MAX_COPIES)
         self._merge_lock = Lock()
@@ -133,25 +135,27 @@ class SnapshotChain:
             return 0
         return _unite(self._newest, first, end) ^ ((1 << (end - first)) - 1)
 
-    async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
-        """Copy the regions of a range that are not preserved yet, or wait for their copies.
+    async def preserve(self, ranges: Sequence[tuple[int, int]]) -> None:
+        """Copy the regions of the ranges that are not preserved yet, or wait for their copies.
 
         If the side file fails, the snapshots are invalidated. Raises ``VolumeError`` only if that cannot be recorded,
         or if the volume is temporarily unavailable.
         """
-        first, end = offset_bytes // REGION_BYTES, count_regions(offset_bytes + length_bytes)
-        while not self.is_preserved(offset_bytes, length_bytes):
+        bounds = [(offset // REGION_BYTES, count_regions(offset + length)) for offset, length in ranges]
+        while not all(starmap(self.is_preserved, ranges)):
             if self._unrecorded_loss is not None:
                 await self._wait_loss_recorded()
                 continue
             if self._is_closed:  # a copy would fail, and so invalidate the snapshots
                 raise MediumFailure(f"volume {self._name} is closed")
             assert self._receiver is not None
-            needed = list(islice(_find_regions(self._find_unpreserved(first, end), first), _MAX_WRITE_REGIONS))
+            found = (each for first, end in bounds for each in _find_regions(self._find_unpreserved(first, end), first))
+            needed = sorted(set(islice(found, _MAX_WRITE_REGIONS)))
             self._start_copies(self._receiver, [region for region in needed if region not in self._copies])
             if self._expected is not None and self._restoring is None:
                 self._copy_ahead(self._receiver, self._expected, needed[-1])
-            await gather(*map(shield, dict.fromkeys(self._copies[region] for region in needed)))
+            for copy in dict.fromkeys(map(self._copies.__getitem__, needed)):
+                await shield(copy)
 
     def expect_writes(self, regions: DirtyBitmap) -> None:
         self._expected = None if self._receiver is None else regions
@@ -166,16 +170,24 @@ class SnapshotChain:
             self._start_copies(file, choose_ahead(expected, region, is_copied)[:limit])
 
     def _start_copies(self, file: SideFile, regions: list[int]) -> None:
-        for start in range(0, len(regions), _BATCH_REGIONS):
-            batch = regions[start : start + _BATCH_REGIONS]
-            task = create_task(self._copy(file, batch))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # no write may be waiting
-            self._copies |= dict.fromkeys(batch, task)
+        """Add regions to the newest copy if that has not started and has room, and otherwise to new copies."""
+        for region in regions:
+            batch = self._open_batch.get(file)
+            if batch is None or len(batch) == _BATCH_REGIONS:
+                batch = self._open_batch[file] = []
+                task = create_task(self._copy(file, batch))
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())  # no write may be waiting
+            else:
+                task = self._copies[batch[0]]
+            batch.append(region)
+            self._copies[region] = task
 
     async def _copy(self, file: SideFile, regions: list[int]) -> None:
         """Copy regions to ``file``. This is a task of its own, because several writes may wait for it."""
         try:
             async with self._copy_slots:
+                if self._open_batch.get(file) is regions:
+                    del self._open_batch[file]
                 await self._make_space(len(regions) * REGION_BYTES)
                 await file.store(await self._read_base(file, regions))
         except (InTransition, InStandby, NotReady):
@@ -200,11 +212,16 @@ class SnapshotChain:
             await self._store.check_space(length_bytes)
 
     async def _read_base(self, file: SideFile, regions: list[int]) -> dict[int, Buffer]:
-        found: dict[int, Buffer] = {}
-        for run in list_runs(regions):
+        """Return the data of ``regions`` in ascending order. Scattered ones are read in parallel."""
+        found: dict[int, Buffer] = dict.fromkeys(sorted(regions), b"")
+
+        async def read(run: range) -> None:
             start = run.start * REGION_BYTES
             data = memoryview(await self._base.read(start, min(run.stop * REGION_BYTES, file.size_bytes) - start))
-            found |= {region: data[(region - run.start) * REGION_BYTES :][:REGION_BYTES] for region in run}
+            found.update((region, data[(region - run.start) * REGION_BYTES :][:REGION_BYTES]) for region in run)
+
+        runs = list(list_runs(found))
+        await (read(runs[0]) if len(runs) == 1 else gather_all(map(read, runs)))
         return found
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:

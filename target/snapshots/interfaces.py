@@ -99,8 +99,8 @@ class VolumeSnapshots(Protocol):
         """Return True if the range may be overwritten now."""
         ...
 
-    async def preserve(self, offset_bytes: int, length_bytes: int) -> None:
-        """Save the data of a range that the snapshots need, so that it may be overwritten."""
+    async def preserve(self, ranges: Sequence[tuple[int, int]]) -> None:
+        """Save the data that the snapshots need of ranges, given as (offset, length), so that they may be written."""
         ...
 
     def expect_writes(self, regions: DirtyBitmap) -> None:

@@ -1,8 +1,9 @@
 """The volume filter that copies data to snapshots before it is overwritten, and pauses writes for a new one. [C]"""
 
-from asyncio import Event
-from collections.abc import Callable, Iterator, Sequence
+from asyncio import Event, create_task
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 from storage_model.volume import (
@@ -14,6 +15,8 @@ from storage_model.volume import (
     VectoredVolume,
     Volume,
 )
+from target.runtime.background_tasks import RunningTasks, gather_all
+from target.runtime.batching import call_when_done
 from target.snapshots.interfaces import VolumeSnapshots
 
 _UNFILTERED = (
@@ -52,6 +55,7 @@ class SnapshotVolume:
         self._direct, self._vectored = cast(DirectVolume, backing), cast(VectoredVolume, backing)
         self._is_writing_now = is_writing_now
         self._in_flight = 0
+        self._waiting_batches = RunningTasks()
         self._resumed: Event | None = None  # exists while writes are paused
         self._is_checked = False
         chain.on_changed = self._bind_methods
@@ -119,19 +123,34 @@ class SnapshotVolume:
             self._in_flight -= 1
             done(error)
 
-        if self._is_checked and not all(self._may_write(offset, len(data)) for offset, data in writes):
+        if self._resumed is not None:
             return False
+        if self._is_checked and not all(self._may_write(offset, len(data)) for offset, data in writes):
+            # One batch that waits costs much less than a command on the general path for each write.
+            task = create_task(self._write_batch(writes, fua=fua))
+            self._waiting_batches.add(task)
+            call_when_done(task, done)
+            return True
         is_started = cast(BatchVolume, self.backing).submit_writes(writes, on_written, fua=fua)
         self._in_flight += is_started
         return is_started
+
+    async def _write_batch(self, writes: Sequence[tuple[int, Buffer]], *, fua: bool) -> None:
+        await self._wait_until_writable([(offset, len(data)) for offset, data in writes])
+        can_be_inline, blocking = not fua and hasattr(self, "can_write_now"), []
+        for offset, data in writes:
+            if can_be_inline and self.can_write_now(offset, data):
+                self._direct.write_now(offset, data)
+            else:
+                blocking.append((offset, data))
+        await gather_all(self.write(offset, data, fua=fua) for offset, data in blocking)
 
     async def _wait_until_writable(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Wait until all ranges, given as (offset, length), are preserved and writes are not paused."""
         while not all(self._may_write(*each) for each in ranges):
             if self._resumed is not None:
                 await self._resumed.wait()
-            for each in ranges:
-                await self.chain.preserve(*each)
+            await self.chain.preserve(ranges)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         if self._is_checked and not self._may_write(offset_bytes, len(data)):
@@ -143,12 +162,8 @@ class SnapshotVolume:
             self._in_flight -= 1
 
     async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
-        await self._wait_until_writable([(offset_bytes, len(data))])
-        self._in_flight += 1
-        try:
-            await cast(AtomicVolume, self.backing).write_atomic(offset_bytes, data)
-        finally:
-            self._in_flight -= 1
+        write = partial(cast(AtomicVolume, self.backing).write_atomic, offset_bytes, data)
+        await self._change(offset_bytes, len(data), write)
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Deallocate a range. If that needs copies, its holes are skipped, because they would not change.
@@ -169,10 +184,14 @@ class SnapshotVolume:
         return has_snapshots(self)
 
     async def _unmap(self, offset_bytes: int, length_bytes: int) -> None:
+        await self._change(offset_bytes, length_bytes, partial(self.backing.unmap, offset_bytes, length_bytes))
+
+    async def _change(self, offset_bytes: int, length_bytes: int, change: Callable[[], Awaitable[None]]) -> None:
+        """Call ``change``, which modifies a range of the backing store, once that range is writable."""
         await self._wait_until_writable([(offset_bytes, length_bytes)])
         self._in_flight += 1
         try:
-            await self.backing.unmap(offset_bytes, length_bytes)
+            await change()
         finally:
             self._in_flight -= 1
 

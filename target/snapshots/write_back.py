@@ -44,7 +44,7 @@ async def choose_marker(snapshots: VolumeSnapshots, number: int, base: Volume) -
     if not (changes := await snapshots.list_changes(number)):
         return None
     offset_bytes = sum(changes[-1]) - base.block_length
-    await snapshots.preserve(offset_bytes, base.block_length)
+    await snapshots.preserve([(offset_bytes, base.block_length)])
     return offset_bytes
 
 
@@ -79,7 +79,7 @@ async def write_back(
     """Make ``base`` equal to a snapshot of ``size_bytes``, and flush it. If it has grown since, unmap the rest."""
 
     async def copy(start: int, end: int) -> None:
-        await snapshots.preserve(start, end - start)  # for the newer snapshots
+        await snapshots.preserve([(start, end - start)])  # for the newer snapshots
         if start < size_bytes:
             await _write_sparse(base, start, await snapshots.read(number, start, end - start))
         else:

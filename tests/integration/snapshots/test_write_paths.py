@@ -118,3 +118,19 @@ async def test_side_files_leave_a_reserve(tmp_path: Path, monkeypatch: pytest.Mo
             await array.snapshots.create(["v"], "v", "another")
         await array.units[0].volume.write(0, NEW)
         assert list_states(array)[0].startswith("invalid no space for its side file")
+
+
+@pytest.mark.parametrize("fua", [False, True])
+def test_first_writes_wait_for_their_copy_as_one_batch(tmp_path: Path, fua: bool) -> None:
+    async def main(_: object) -> None:
+        async with running(tmp_path) as array:
+            volume: Any = array.units[0].volume
+            await volume.write(0, OLD)
+            number = await array.snapshots.create(["v"], "v", "s")
+            result, offsets = asyncio.get_running_loop().create_future(), (SIZE_BYTES - len(NEW), 0, 2 * len(NEW))
+            assert volume.submit_writes([(offset, NEW) for offset in offsets], result.set_result, fua=fua)
+            assert await result is None
+            assert [await volume.read(offset, len(NEW)) for offset in offsets] == [NEW] * 3
+            assert await read_snapshot(array, number) == OLD
+
+    handoff_loop.run(main)

@@ -1,4 +1,4 @@
-"""The copying of regions to a side file before a resync needs them."""
+"""The copying of regions to a side file in batches, and before a resync needs them."""
 
 import asyncio
 
@@ -37,4 +37,16 @@ async def test_resync_finds_most_of_its_regions_preserved() -> None:
         await volume.write(region * REGION_BYTES, b"n" * 512)
     assert waits < 8
     assert await volume.chain.list_changes(number) == [(region * REGION_BYTES, REGION_BYTES) for region in dirty]
+    assert await volume.chain.read(number, 0, len(old)) == old
+
+
+async def test_concurrent_first_writes_share_one_copy() -> None:
+    power, backing = Power(0), MemoryVolume(128 * REGION_BYTES)
+    await backing.write(0, old := b"".join(bytes([region]) * REGION_BYTES for region in range(128)))
+    snapshots, files = ArraySnapshots(FakeCatalog(power), lambda: 0.0, lambda _: asyncio.sleep(0)), FakeSideFiles(power)
+    volume = await snapshots.attach("v", backing, files)
+    number = await snapshots.create(["v"], "v", "s")
+    files.files[number].calls.clear()
+    await asyncio.gather(*(volume.write(region * REGION_BYTES, b"n" * 512) for region in range(127, 0, -4)))
+    assert len(files.files[number].calls_of("flush")) == 2
     assert await volume.chain.read(number, 0, len(old)) == old
