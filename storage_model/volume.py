@@ -242,6 +242,15 @@ class AtomicVolume(Protocol):
 
 
 @runtime_checkable
+class ZeroingVolume(Protocol):
+    """A volume that can write zeros without being given them as data."""
+
+    async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
+        """Write at most ``UNMAP_PIECE_BYTES`` of zeros. They take space, but ``block_status`` may report a hole."""
+        ...
+
+
+@runtime_checkable
 class SlowUnmapVolume(Protocol):
     """A volume on which a long unmap can take many seconds, because it first copies the old data to a snapshot."""
 

@@ -194,6 +194,8 @@ class WriteFlag(IntFlag):
     """The frame, which may also be FLUSH or HOLES, concerns the range that the pair is about to grow into."""
     ATOMIC = 16
     """The write of a WRITE ATOMIC. The receiver applies all of it or none, if its volume supports that."""
+    ALLOCATE = 32
+    """With ZEROS: write zeros, which take space, instead of unmapping the range."""
 
 
 class StateFlag(IntFlag):

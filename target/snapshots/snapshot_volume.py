@@ -6,18 +6,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
 
-from storage_model.volume import (
-    AtomicVolume,
-    BatchVolume,
-    Buffer,
-    CachedVolume,
-    DirectVolume,
-    VectoredVolume,
-    Volume,
-)
+from storage_model.volume import AtomicVolume, BatchVolume, Buffer, CachedVolume, DirectVolume, VectoredVolume, Volume
 from target.runtime.background_tasks import RunningTasks, gather_all
 from target.runtime.batching import call_when_done
 from target.snapshots.interfaces import VolumeSnapshots
+from target.volumes.zeroing import write_zeros
 
 _UNFILTERED = (
     "read_now file_range_now write_now readv_now submit_reads submit_flush read_allocated erase_atomic_journal"
@@ -164,6 +157,9 @@ class SnapshotVolume:
     async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         write = partial(cast(AtomicVolume, self.backing).write_atomic, offset_bytes, data)
         await self._change(offset_bytes, len(data), write)
+
+    async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
+        await self._change(offset_bytes, length_bytes, partial(write_zeros, self.backing, offset_bytes, length_bytes))
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Deallocate a range. If that needs copies, its holes are skipped, because they would not change.

@@ -44,6 +44,7 @@ from target.volumes.uncached_reads import UncachedReads
 from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites
 from target.volumes.volume_identity import ensure_volume_id
 from target.volumes.write_back_errors import WriteBackErrors
+from target.volumes.zeroing import ZERO_CHUNK_BYTES
 
 log = logging.getLogger("pairvol.array")
 
@@ -67,7 +68,6 @@ _STALL_BACKOFF_SECONDS = 1.0
 _HUNG_SECONDS = 1.0
 """A write that has waited for a worker thread, or run in one, for longer counts as hung."""
 _PAGE_OFFSET_MASK: Final = 4095
-_ZERO_CHUNK_BYTES = 1 << 20
 _NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 _FALLOC_FL_KEEP_SIZE = 0x01
@@ -484,6 +484,9 @@ class FileVolume:
 
         await self._modify(offset_bytes, length_bytes, punch)
 
+    async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
+        await self._modify(offset_bytes, length_bytes, partial(self._allocate_zeros, offset_bytes, length_bytes))
+
     async def read_allocated(
         self, extents: Sequence[tuple[int, int]], *, is_uncached: bool
     ) -> Sequence[tuple[int, Buffer]]:
@@ -643,6 +646,18 @@ class FileVolume:
         self.free_space(os.fstat(self._descriptor).st_dev)
         return write(*arguments)
 
+    def _allocate_zeros(self, offset_bytes: int, length_bytes: int) -> None:
+        """Zero a range with unwritten extents. A short range is written instead, so that it does not fragment the file.
+
+        So is a range for which fallocate(2) fails. That write reports any real error, with its offset.
+        """
+        if length_bytes > ZERO_CHUNK_BYTES:
+            mode = _FALLOC_FL_KEEP_SIZE | _FALLOC_FL_ZERO_RANGE
+            with self._extents.punching_hole():
+                if _LIBC.fallocate(self._descriptor, mode, offset_bytes, length_bytes) == 0:
+                    return
+        self._write_all(bytes(length_bytes), offset_bytes)
+
     def _punch_hole(self, offset_bytes: int, length_bytes: int) -> None:
         if self._can_unmap:
             if _LIBC.fallocate(self._descriptor, self._unmap_mode, offset_bytes, length_bytes) == 0:
@@ -651,8 +666,8 @@ class FileVolume:
             if code not in (errno.EOPNOTSUPP, errno.ENOSYS):
                 raise OSError(code, os.strerror(code))
             self._can_unmap = False
-        for done in range(0, length_bytes, _ZERO_CHUNK_BYTES):
-            self._write_zeros(offset_bytes + done, min(_ZERO_CHUNK_BYTES, length_bytes - done))
+        for done in range(0, length_bytes, ZERO_CHUNK_BYTES):
+            self._write_zeros(offset_bytes + done, min(ZERO_CHUNK_BYTES, length_bytes - done))
 
     def _write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
         """Zero those regions of a range that have data. Writing the others would allocate them, as on a thin LV."""

@@ -37,7 +37,7 @@ from target.runtime.batching import Batcher
 
 # Enum operations are slow in Python 3.11.
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
-_ATOMIC = int(WriteFlag.ATOMIC)
+_ATOMIC, _ALLOCATE = int(WriteFlag.ATOMIC), int(WriteFlag.ALLOCATE)
 
 _FETCH_DIGESTS = DigestFlag.RESYNC | DigestFlag.BLOCKS | DigestFlag.UNCACHED
 MAX_FLUSH_GROUP_SIZE = 1024
@@ -168,14 +168,16 @@ class PrimaryVolume:
         *,
         fua: bool,
         atomic: bool = False,
+        allocate: bool = False,
         kept: KeptData | None = None,
     ) -> None:
         """Write a byte range of the P-VOL and, while mirroring, of the S-VOL. If ``data`` is None, unmap the range.
 
         This is the general path, which may wait. The caller holds the host write gate. With ``atomic``, each replica
-        gets all of the data or none. ``kept`` is set if the S-VOL's array has forwarded the write.
+        gets all of the data or none. ``kept`` is set if the S-VOL's array has forwarded the write. ``allocate`` turns
+        an unmap into a write of zeros.
         """
-        replica, flags = self._replica, (_FUA if fua else 0) | (_ATOMIC if atomic else 0)
+        replica, flags = self._replica, (_FUA if fua else 0) | (_ATOMIC if atomic else 0) | _ALLOCATE * allocate
         if replica.is_fetching:
             await self.fetch(offset_bytes, length_bytes)
         # Serialize overlapping writes, so that both replicas apply them in the same order.
@@ -311,7 +313,7 @@ class PrimaryVolume:
         regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
         if not replica.dirty.try_begin_write(regions):
             await replica.dirty.begin_write(regions)
-        replica.dirty.count_written(0 if data is None else length_bytes)
+        replica.dirty.count_written(0 if data is None and not flags & _ALLOCATE else length_bytes)
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
         peer_flags = flags | (_FUA if replica.is_fetching else 0) | (_ZEROS if data is None else 0)
@@ -388,7 +390,9 @@ class PrimaryVolume:
         await replica.send_suspended(_STALE)
 
     async def _write_local(self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int) -> None:
-        if data is None:
+        if flags & _ALLOCATE:
+            await self._replica.watched_disk.write_zeros(offset_bytes, length_bytes)
+        elif data is None:
             await self._replica.watched_disk.unmap(offset_bytes, length_bytes)
         elif flags & _ATOMIC:
             await self._replica.watched_disk.write_atomic(offset_bytes, data)

@@ -18,6 +18,7 @@ from target.replication.data_path.read_batch import ReadBatches
 from target.replication.data_path.s_vol import SecondaryVolume
 from target.replication.replica.replica import Replica
 from target.snapshots.snapshot_volume import has_snapshots
+from target.volumes.zeroing import write_zeros
 
 T = TypeVar("T")
 
@@ -195,6 +196,10 @@ class PairedVolume:
         """Deallocate a byte range. The operation is mirrored like a write."""
         await self._write_or_unmap(offset_bytes, length_bytes, None, False)
 
+    async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
+        """Write zeros to both replicas, without sending them over the link (``ZeroingVolume``)."""
+        await self._write_or_unmap(offset_bytes, length_bytes, None, False, allocate=True)
+
     def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
         """Return True if either replica has, or may have, a snapshot. A long unmap would then count as a stalled disk.
 
@@ -208,7 +213,14 @@ class PairedVolume:
         return replica.role is PairRole.P_VOL and (is_first_piece or replica.peer.has_snapshots or may_resync)
 
     async def _write_or_unmap(
-        self, offset_bytes: int, length_bytes: int, data: Buffer | None, fua: bool, *, atomic: bool = False
+        self,
+        offset_bytes: int,
+        length_bytes: int,
+        data: Buffer | None,
+        fua: bool,
+        *,
+        atomic: bool = False,
+        allocate: bool = False,
     ) -> None:
         replica = self._replica
         admitted, was_paired = replica.record.basis, replica.role is not PairRole.SMPL
@@ -225,7 +237,7 @@ class PairedVolume:
                 raise InTransition("the WWID has changed since the access check")
             role = replica.role
             if role is PairRole.P_VOL:
-                await self._primary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic)
+                await self._primary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic, allocate=allocate)
                 return
             if was_paired:
                 self._check_wwid_kept()
@@ -233,7 +245,9 @@ class PairedVolume:
                 raise InTransition(f"the P-VOL has moved to {replica.sites.peer}; the host must retry")
             check_write(replica)
             if role is PairRole.S_VOL:
-                await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic)
+                await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic, allocate=allocate)
+            elif allocate:
+                await write_zeros(replica.volume, offset_bytes, length_bytes)
             elif data is None:
                 await replica.volume.unmap(offset_bytes, length_bytes)
             elif atomic:

@@ -35,6 +35,7 @@ from target.replication.replica.replica import Replica
 from target.runtime.background_tasks import gather_all
 from target.runtime.batching import Batcher
 from target.snapshots.snapshot_volume import has_snapshots
+from target.volumes.zeroing import write_zeros
 
 log = logging.getLogger("pairvol.pair")
 
@@ -258,7 +259,10 @@ class SecondaryVolume:
                 self._replica.link.call_soon(partial(self.forwarded_writes.on_applied, frame))
             return
         self._check_range(frame)
-        await volume.unmap(frame.offset_bytes, frame.length_bytes)
+        if frame.flags & WriteFlag.ALLOCATE:
+            await write_zeros(volume, frame.offset_bytes, frame.length_bytes)
+        else:
+            await volume.unmap(frame.offset_bytes, frame.length_bytes)
         if fua:
             await volume.flush()
 
@@ -378,15 +382,24 @@ class SecondaryVolume:
         return group
 
     async def write(
-        self, offset_bytes: int, length_bytes: int, data: Buffer | None, *, fua: bool, atomic: bool = False
+        self,
+        offset_bytes: int,
+        length_bytes: int,
+        data: Buffer | None,
+        *,
+        fua: bool,
+        atomic: bool = False,
+        allocate: bool = False,
     ) -> None:
         """Apply a host's write to an S-VOL that was split read-write, and mark the written regions out of sync.
 
-        If ``data`` is None, the range is unmapped.
+        If ``data`` is None, the range is unmapped or, with ``allocate``, filled with zeros.
         """
         replica = self._replica
         await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
-        if data is None:
+        if allocate:
+            await write_zeros(replica.volume, offset_bytes, length_bytes)
+        elif data is None:
             await replica.volume.unmap(offset_bytes, length_bytes)
         elif atomic:
             await self.atomic_writes.apply(offset_bytes, data)

@@ -15,6 +15,7 @@ from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOU
 from storage_model.site_names import SiteNames
 from storage_model.volume import AtomicVolume, Buffer, CachedVolume, Extent, InTransition, Volume
 from target.runtime.background_tasks import BackgroundTasks
+from target.volumes.zeroing import write_zeros
 
 log = logging.getLogger("pairvol.pair")
 
@@ -206,6 +207,10 @@ class DiskWatchdog:
     def unmap(self, offset_bytes: int, length_bytes: int) -> Awaitable[None]:
         """Deallocate a byte range, with a timeout."""
         return self._run_with_timeout(self._volume.unmap(offset_bytes, length_bytes))
+
+    def write_zeros(self, offset_bytes: int, length_bytes: int) -> Awaitable[None]:
+        """Write zeros to a byte range, with a timeout."""
+        return self._run_with_timeout(write_zeros(self._volume, offset_bytes, length_bytes))
 
     def block_status(self, offset_bytes: int, length_bytes: int) -> Awaitable[Sequence[Extent]]:
         """Return the allocation of a byte range, with a timeout."""

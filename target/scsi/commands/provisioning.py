@@ -9,15 +9,16 @@ for a stalled disk. The commands therefore run in pieces, and wait in the LU's q
 """
 
 from asyncio import Event
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, nullcontext
 from struct import Struct
+from typing import cast
 
 from storage_model.errors import CheckCondition
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import ANCHOR, NDOB, UNMAP_ANCHOR, UNMAP_BIT, OperationCode, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import UNMAP_PIECE_BYTES, SlowUnmapVolume, Volume
+from storage_model.volume import UNMAP_PIECE_BYTES, SlowUnmapVolume, Volume, ZeroingVolume
 from target.scsi.commands.block import CHUNK_BYTES, check_range, check_same_epoch, write_blocks
 from target.scsi.commands.supported import check_supported
 from target.scsi.unit.command_context import CommandContext, invalid_field, invalid_parameter
@@ -59,28 +60,35 @@ async def _slow_piece(lu: LogicalUnit, task: ScsiTask, count: int) -> AsyncItera
             limit.release(held)
 
 
-async def _unmap_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) -> None:
-    """Unmap short pieces of a range while the volume unmaps slowly, and then the rest."""
+async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *, is_unmap: bool) -> None:
+    """Unmap a range, or write zeros to it on a ``ZeroingVolume``.
+
+    Zeros are written in short pieces, because a store may have to write each of them. An unmap uses such pieces while
+    the volume unmaps slowly, and then one for the rest.
+    """
     first, end, step = lba, lba + count, UNMAP_PIECE_BYTES // lu.block_length
-    while first < end and not task.is_aborted and _is_slow(lu.volume, is_first_piece=first == lba):
+    zero = lu.volume.unmap if is_unmap else cast(ZeroingVolume, lu.volume).write_zeros
+    while first < end and not task.is_aborted and (not is_unmap or _is_slow(lu.volume, is_first_piece=first == lba)):
         boundary = end if end - first <= step else first - first % step + step
         async with _slow_piece(lu, task, boundary - first):
-            await _unmap_piece(lu, task, first, boundary)
+            await _zero_piece(lu, task, first, boundary, zero)
         first = boundary
     if first < end:
-        await _unmap_piece(lu, task, first, end)
+        await _zero_piece(lu, task, first, end, zero)
     if lu.is_write_through and not task.is_aborted:
         await lu.volume.flush()
 
 
-async def _unmap_piece(lu: LogicalUnit, task: ScsiTask, first: int, end: int) -> None:
-    """Unmap blocks under a shared range lock, so that COMPARE AND WRITE excludes the unmap like a write."""
+async def _zero_piece(
+    lu: LogicalUnit, task: ScsiTask, first: int, end: int, zero: Callable[[int, int], Awaitable[None]]
+) -> None:
+    """Call ``zero`` for blocks under a shared range lock, so that COMPARE AND WRITE excludes it like a write."""
     ranges, epoch = lu.range_lock, lu.pair_epoch
     held = await ranges.acquire_shared(first, end)
     try:
         check_same_epoch(lu, epoch)
         if not task.is_aborted:  # a later write may have been acknowledged, and an abort or a reset may be waiting
-            await lu.volume.unmap(first * lu.block_length, (end - first) * lu.block_length)
+            await zero(first * lu.block_length, (end - first) * lu.block_length)
     finally:
         ranges.release(held)
 
@@ -118,7 +126,7 @@ async def unmap(context: CommandContext) -> TaskOutcome:
         if cdb[1] & UNMAP_ANCHOR:
             await _anchor_blocks(lu, context.task, lba, blocks)
         elif not context.task.is_aborted:
-            await _unmap_blocks(lu, context.task, lba, blocks)
+            await _zero_blocks(lu, context.task, lba, blocks, is_unmap=True)
     return TaskOutcome(transfer_length_bytes=length)
 
 
@@ -140,6 +148,7 @@ async def write_same(context: CommandContext) -> TaskOutcome:
     """Execute WRITE SAME(10/16) (SBC-3 5.40).
 
     A zero pattern with the UNMAP bit and without ANCHOR unmaps the range. In all other cases the pattern is written.
+    Zeros without ANCHOR take space, but may then be reported as deallocated (SBC-3 4.7.3.5).
 
     A block count of 0 means "to the end of the LU". A thin LU rejects that (WSNZ 1), because hosts use WRITE SAME for
     discards and an empty discard must not erase the rest of the disk.
@@ -161,8 +170,8 @@ async def write_same(context: CommandContext) -> TaskOutcome:
         # The pattern must be exactly one block (SBC-3 5.40).
         raise invalid_field(1)
     pattern = bytes(lu.block_length) if no_data else bytes(task.data_out)
-    if flags & UNMAP_BIT and not flags & ANCHOR and not any(pattern):
-        await _unmap_blocks(lu, task, lba, count)
+    if not flags & ANCHOR and not any(pattern) and (flags & UNMAP_BIT or isinstance(lu.volume, ZeroingVolume)):
+        await _zero_blocks(lu, task, lba, count, is_unmap=flags & UNMAP_BIT != 0)
     else:
         await _fill(lu, task, lba, count, pattern)
     return TaskOutcome(transfer_length_bytes=0 if no_data else lu.block_length)

@@ -201,3 +201,28 @@ async def test_file_is_locked_for_one_writer_or_many_readers(tmp_path):
     refused("in use by another array", path)
     for reader in readers:
         await reader.close()
+
+
+@pytest.mark.parametrize("has_fallocate", [True, False])
+@pytest.mark.parametrize("thin", [True, False])
+async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, thin, has_fallocate):
+    volume = FileVolume.open(tmp_path / "v.img", 4 * SIZE, create=True, thin=thin)
+    await volume.write(0, b"x" * SIZE)
+    if not has_fallocate:
+        monkeypatch.setattr("target.volumes.file_volume._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
+    await volume.write_zeros(512, 4 * SIZE - 512)
+    await volume.flush()
+    assert await volume.read(0, 4 * SIZE) == b"x" * 512 + bytes(4 * SIZE - 512)
+    assert os.stat(volume.path).st_blocks * 512 >= 4 * SIZE
+    monkeypatch.undo()
+    await volume.unmap(0, 4 * SIZE)
+    assert (os.stat(volume.path).st_blocks * 512 < SIZE) is thin
+    await volume.close()
+
+
+async def test_long_run_of_zeros_is_not_written_as_data(tmp_path, monkeypatch):
+    volume = FileVolume.open(tmp_path / "v.img", 4 * SIZE, create=True)
+    monkeypatch.setattr("target.volumes.file_volume._LIBC", SimpleNamespace(fallocate=lambda *_: 0))
+    await volume.write_zeros(0, 4 * SIZE)
+    assert os.stat(volume.path).st_blocks == 0
+    await volume.close()
