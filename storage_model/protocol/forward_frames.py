@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME
-from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_cdb import NDOB, OperationCode, decode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer
+from storage_model.volume import UNMAP_PIECE_BYTES, Buffer
 
 _COMMAND = struct.Struct("!16sQ")
 _OUTCOME = struct.Struct("!BBI")
@@ -30,8 +30,17 @@ _EXTENT = struct.Struct("!QQ")  # GET LBA STATUS confirms ranges of 4 GiB and mo
 _BATCH = struct.Struct("!IQ")
 _WRITE = struct.Struct("!QI")
 _PART = struct.Struct("!III")
+_UNMAP_OF_ONE_RANGE = struct.Struct("!8xQI4x")  # SBC-3 5.28.2
 MAX_CONFIRM_EXTENTS = 256
 """The maximum number of extents in a CONFIRM frame."""
+
+
+class AwaitedExtent(NamedTuple):
+    """The byte range that a forwarded command writes, and the Data-Out length that its CDB implies."""
+
+    offset_bytes: int
+    length_bytes: int
+    transfer_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,16 +55,31 @@ class ForwardedCommand:
     data_in_length: int = 0
     reservation_version: int = 0
 
-    def non_idempotent_extent(self, block_length: int) -> tuple[int, int] | None:
-        """Return the byte offset and length that a COMPARE AND WRITE or ORWRITE writes, or None for other commands."""
-        if self.cdb[0] not in (OperationCode.COMPARE_AND_WRITE, OperationCode.ORWRITE_16):
-            return None
-        lba, count = int.from_bytes(self.cdb[2:10], "big"), int.from_bytes(self.cdb[10:14], "big")
-        return (lba * block_length, count * block_length) if count else None
+    @property
+    def is_repeatable(self) -> bool:
+        """False if a host must not repeat the command once it has taken effect."""
+        return self.cdb[0] not in (OperationCode.COMPARE_AND_WRITE, OperationCode.ORWRITE_16)
 
-    def transfer_length(self, written_bytes: int) -> int:
-        """Return the Data-Out length that the CDB implies, if the command writes ``written_bytes``."""
-        return 2 * written_bytes if self.cdb[0] == OperationCode.COMPARE_AND_WRITE else written_bytes
+    def find_awaited_extent(self, block_length: int) -> AwaitedExtent | None:
+        """Return the range whose replicated write completes the command at its sender, or None if only the answer does.
+
+        Both arrays evaluate this, so that a write has ``WriteFlag.FORWARDED`` only while the sender expects it. A long
+        UNMAP or WRITE SAME takes several round trips anyway, and should not lock its range exclusively.
+        """
+        cdb, data, code = self.cdb, self.data_out, self.cdb[0]
+        if code in (OperationCode.COMPARE_AND_WRITE, OperationCode.ORWRITE_16, OperationCode.WRITE_ATOMIC_16):
+            _, lba, count = decode_block_cdb(cdb)
+            transfer_bytes = count * block_length * (2 if code == OperationCode.COMPARE_AND_WRITE else 1)
+        elif code in (OperationCode.WRITE_SAME_10, OperationCode.WRITE_SAME_16):
+            flags, lba, count = decode_block_cdb(cdb)
+            transfer_bytes = 0 if code == OperationCode.WRITE_SAME_16 and flags & NDOB else block_length
+        elif code == OperationCode.UNMAP and int.from_bytes(cdb[7:9], "big") == len(data) == _UNMAP_OF_ONE_RANGE.size:
+            (lba, count), transfer_bytes = _UNMAP_OF_ONE_RANGE.unpack(data), len(data)
+        else:
+            return None
+        if not count or (self.is_repeatable and count * block_length > UNMAP_PIECE_BYTES):
+            return None
+        return AwaitedExtent(lba * block_length, count * block_length, transfer_bytes)
 
     def encode(self) -> bytes:
         """Encode the command as a frame's payload."""

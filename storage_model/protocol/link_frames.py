@@ -189,7 +189,7 @@ class WriteFlag(IntFlag):
     ZEROS = 2
     """Unmap the range. The frame has no payload."""
     FORWARDED = 4
-    """The write of a COMPARE AND WRITE or ORWRITE that the receiver has forwarded. The P-VOL already has the data."""
+    """The write that completes a command that the receiver has forwarded. The P-VOL already has the data."""
     GROWTH = 8
     """The frame, which may also be FLUSH or HOLES, concerns the range that the pair is about to grow into."""
     ATOMIC = 16

@@ -18,6 +18,7 @@ from target.scsi.unit.command_context import CommandContext, ScsiTransport
 from target.scsi.unit.logical_unit import LinkTransfer, PairCoordinator
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
+_BYTCHK: Final = 0x06
 _MAX_RETRIES: Final = 3
 """How often a command is sent again after the peer has returned BUSY, which means that it was not executed."""
 _MAX_PIECES_IN_FLIGHT: Final = 32
@@ -143,11 +144,12 @@ async def _renew_date(task: ScsiTask, pair: PairCoordinator, transports: Sequenc
 def _parse_write(context: CommandContext) -> tuple[int, bool] | None:
     """Return the byte offset of a WRITE with complete data and whether it must be durable, else None.
 
-    Raises CheckCondition.
+    A WRITE AND VERIFY without BYTCHK is a WRITE with FUA. Raises CheckCondition.
     """
-    if context.row.handler is not block.write:
+    is_verified = context.row.handler is block.write_and_verify and not context.cdb[1] & _BYTCHK
+    if context.row.handler is not block.write and not is_verified:
         return None
     flags, lba, count = block.parse_transfer(context)
     if not count or count * context.lu.block_length != len(context.task.data_out):
         return None
-    return lba * context.lu.block_length, flags & FUA != 0 or context.lu.is_write_through
+    return lba * context.lu.block_length, is_verified or flags & FUA != 0 or context.lu.is_write_through

@@ -16,7 +16,13 @@ from typing import Any, Final, Protocol
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch, ForwardedCommand, ForwardedOutcome
+from storage_model.protocol.forward_frames import (
+    AwaitedExtent,
+    BatchPart,
+    ForwardedBatch,
+    ForwardedCommand,
+    ForwardedOutcome,
+)
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, InTransition
@@ -112,9 +118,9 @@ class CommandForwarder:
         beat = replica.peer.heartbeat.last_received if beat is None else beat
         payload = replace(command, reservation_version=replica.reservation_seq).encode()
         frame = replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
-        extent = command.non_idempotent_extent(replica.volume.block_length)
+        extent = command.find_awaited_extent(replica.volume.block_length)
         if extent is not None:
-            return await self._forward_once(frame, *extent, command.transfer_length(extent[1]))
+            return await self._forward_awaited(frame, extent, is_repeatable=command.is_repeatable)
         if writes:
             return await self._finish_write(replica.link.request(frame))
         outcome = await self._receive_outcome(replica.link.request(frame))
@@ -150,15 +156,15 @@ class CommandForwarder:
             )
         return outcome
 
-    async def _forward_once(
-        self, frame: Frame, offset_bytes: int, length_bytes: int, transfer_bytes: int
-    ) -> ForwardedOutcome:
-        """Send a command that must not be repeated. It is complete as soon as the S-VOL has its write."""
+    async def _forward_awaited(self, frame: Frame, extent: AwaitedExtent, *, is_repeatable: bool) -> ForwardedOutcome:
+        """Send a command that is complete as soon as the S-VOL has its write, which saves a round trip."""
         reply: asyncio.Future[Frame | LinkDown] = asyncio.Future()
-        good = ForwardedOutcome(ScsiStatus.GOOD, transfer_length_bytes=transfer_bytes)
+        good = ForwardedOutcome(ScsiStatus.GOOD, transfer_length_bytes=extent.transfer_bytes)
         on_applied = partial(_set_reply, reply, Frame(FrameType.ANSWER, payload=good.encode()))
-        with self._awaited_writes.expect(offset_bytes, length_bytes, on_applied) as write:
+        with self._awaited_writes.expect(extent.offset_bytes, extent.length_bytes, on_applied) as write:
             self._replica.link.send_request(frame, partial(_set_reply, reply))
+            if is_repeatable:
+                return await self._finish_write(reply)
             outcome = await self._receive_outcome(reply) or _BUSY_OUTCOME
             if outcome.status is not OUTCOME_UNKNOWN:
                 return outcome

@@ -10,6 +10,8 @@ until its outcome is known:
   the command was not executed. If it has arrived, the host gets GOOD at once, which also saves a round trip.
 
 In all other cases, OutcomeUnknown is raised, and the transport drops the host's connection.
+
+A forwarded WRITE ATOMIC, or a short UNMAP or WRITE SAME, may be repeated. It uses the flag only to save the round trip.
 """
 
 from collections.abc import Awaitable, Callable, Iterator

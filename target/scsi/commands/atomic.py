@@ -19,6 +19,7 @@ from target.scsi.commands.block import (
     get_data_out,
     parse_transfer,
     wait_for_link,
+    write_awaited,
     write_once,
 )
 from target.scsi.commands.supported import check_supported
@@ -61,9 +62,10 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     await _enable_read_locking(lu, task)
     held = await lu.range_lock.acquire_exclusive(lba, lba + count)
     try:
-        write = partial(volume.write_atomic, lba * lu.block_length, task.data_out)
+        offset = lba * lu.block_length
+        write = partial(volume.write_atomic, offset, task.data_out)
         if lu.pair is not None:
-            await _write_in_turn(lu, lu.pair, task, epoch, write)
+            await _write_in_turn(lu, lu.pair, task, epoch, partial(write_awaited, lu, task, offset, write))
         elif not task.is_aborted:
             await write()
     finally:

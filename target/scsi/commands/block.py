@@ -1,10 +1,11 @@
 """Block commands (SBC-3 5). READ and WRITE are the data path and minimise calls and copies. [C]"""
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
 from storage_model.errors import CheckCondition
+from storage_model.protocol.forward_frames import ForwardedCommand
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import FUA, cdb_length, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -92,7 +93,7 @@ async def write_blocks(
 
     Returns a GOOD outcome with ``transfer_length_bytes``, so that WRITE needs no additional coroutine.
     """
-    if data and lu.pair is not None and _must_queue(lu, lu.pair, lba, len(data)):
+    if data and lu.pair is not None and (is_awaited(lu, task) or _must_queue(lu, lu.pair, lba, len(data))):
         await _write_queued(lu, lu.pair, task, lba, memoryview(data), fua=fua or lu.is_write_through)
     elif data:
         length, block_length, ranges = len(data), lu.block_length, lu.range_lock
@@ -140,7 +141,8 @@ async def _write_queued(
                 if not pair.is_write_still_valid(epoch):
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
                 if not task.is_aborted:
-                    await lu.volume.write(lba * lu.block_length + start, data[start : start + length], fua=fua)
+                    offset, piece = lba * lu.block_length + start, data[start : start + length]
+                    await write_awaited(lu, task, offset, partial(lu.volume.write, offset, piece, fua=fua))
                 start += length
     finally:
         lu.range_lock.release(held)
@@ -370,6 +372,20 @@ async def write_once(lu: LogicalUnit, task: ScsiTask, offset_bytes: int, data: B
     """Write the data of a command that its host must not repeat. The caller holds an exclusive lock on the range."""
     write = partial(lu.volume.write, offset_bytes, data, fua=fua)
     await (write() if lu.pair is None else lu.pair.write_once(task, offset_bytes, write))
+
+
+def is_awaited(lu: LogicalUnit, task: ScsiTask) -> bool:
+    """Return True if the peer has forwarded ``task``, and can complete it as soon as its replicated writes arrive."""
+    if task.nexus is not PEER_NEXUS:
+        return False
+    return ForwardedCommand(task.cdb, task.data_out).find_awaited_extent(lu.block_length) is not None
+
+
+def write_awaited(
+    lu: LogicalUnit, task: ScsiTask, offset_bytes: int, write: Callable[[], Awaitable[None]]
+) -> Awaitable[None]:
+    """Call ``write``, and flag its frame if :func:`is_awaited`. The caller holds an exclusive lock on the range."""
+    return lu.pair.write_once(task, offset_bytes, write) if lu.pair is not None and is_awaited(lu, task) else write()
 
 
 def check_same_epoch(lu: LogicalUnit, epoch: int) -> None:

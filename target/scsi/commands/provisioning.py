@@ -11,6 +11,7 @@ for a stalled disk. The commands therefore run in pieces, and wait in the LU's q
 from asyncio import Event
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 from struct import Struct
 from typing import cast
 
@@ -19,7 +20,14 @@ from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import ANCHOR, NDOB, UNMAP_ANCHOR, UNMAP_BIT, OperationCode, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import UNMAP_PIECE_BYTES, SlowUnmapVolume, Volume, ZeroingVolume
-from target.scsi.commands.block import CHUNK_BYTES, check_range, check_same_epoch, write_blocks
+from target.scsi.commands.block import (
+    CHUNK_BYTES,
+    check_range,
+    check_same_epoch,
+    is_awaited,
+    write_awaited,
+    write_blocks,
+)
 from target.scsi.commands.supported import check_supported
 from target.scsi.unit.command_context import CommandContext, invalid_field, invalid_parameter
 from target.scsi.unit.logical_unit import (
@@ -82,13 +90,15 @@ async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *,
 async def _zero_piece(
     lu: LogicalUnit, task: ScsiTask, first: int, end: int, zero: Callable[[int, int], Awaitable[None]]
 ) -> None:
-    """Call ``zero`` for blocks under a shared range lock, so that COMPARE AND WRITE excludes it like a write."""
-    ranges, epoch = lu.range_lock, lu.pair_epoch
-    held = await ranges.acquire_shared(first, end)
+    """Call ``zero`` for blocks under a range lock, so that COMPARE AND WRITE excludes it like a write."""
+    ranges, epoch, offset = lu.range_lock, lu.pair_epoch, first * lu.block_length
+    write = partial(zero, offset, (end - first) * lu.block_length)
+    is_flagged = is_awaited(lu, task) and not lu.is_write_through  # the peer must wait for the flush
+    held = await (ranges.acquire_exclusive if is_flagged else ranges.acquire_shared)(first, end)
     try:
         check_same_epoch(lu, epoch)
         if not task.is_aborted:  # a later write may have been acknowledged, and an abort or a reset may be waiting
-            await zero(first * lu.block_length, (end - first) * lu.block_length)
+            await (write_awaited(lu, task, offset, write) if is_flagged else write())
     finally:
         ranges.release(held)
 

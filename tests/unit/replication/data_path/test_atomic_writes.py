@@ -51,7 +51,8 @@ async def test_read_at_either_array_never_sees_part_of_an_atomic_write(pair: Str
     await pair.quiet()
     resume.set()
     assert (await writing).status is ScsiStatus.GOOD
-    assert [bytes((await each).data_in) for each in reads] == [DATA, DATA]
+    is_s_vol_read_first = (writer, slow) == ("b", "a")  # a forwarded write goes to the P-VOL before the S-VOL
+    assert [bytes((await each).data_in) for each in reads] == [DATA, bytes(len(DATA)) if is_s_vol_read_first else DATA]
     assert pair.a.replica.is_failover_ready
 
 

@@ -2,25 +2,39 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 
 import pytest
 
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
+from storage_model.standards.scsi_pages import unmap_parameter_list
+from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.resync.copy_task import CopyTask
-from target.scsi.unit.task import ScsiTask
+from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.two_sites.array import BLOCK, block
-from tests.support.two_sites.hosts import write
+from tests.support.two_sites.hosts import execute, write
+from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Stretched
 
 LONG_BLOCKS = 5 * MIN_WINDOW_BYTES // BLOCK + 1
 WRITES = {
     "one block": ("2a000000000300000100", 1),
     "FUA": ("2a080000000300000100", 1),
+    "WRITE AND VERIFY": ("2e000000000300000100", 1),
     "six pieces": (f"2a000000000300{LONG_BLOCKS:04x}00", LONG_BLOCKS),
 }
+COMMANDS = {  # CDB, Data-Out, and the resulting data of blocks 3 and 4
+    "UNMAP": ("42000000000000001800", unmap_parameter_list([(3, 2)]), bytes(2 * BLOCK)),
+    "UNMAP with ANCHOR": ("42010000000000001800", unmap_parameter_list([(3, 2)]), bytes(2 * BLOCK)),
+    "WRITE SAME with UNMAP": ("41080000000300000200", bytes(BLOCK), bytes(2 * BLOCK)),
+    "WRITE SAME with NDOB": ("93010000000000000003000000020000", b"", bytes(2 * BLOCK)),
+    "WRITE SAME with a pattern": ("41000000000300000200", block("s"), block("s") * 2),
+    "WRITE ATOMIC": ("9c000000000000000003000000020000", block("a") * 2, block("a") * 2),
+}
+OLD = block("old") * 2
 
 
 @pytest.fixture(params=[True, False], ids=["page cache", "worker threads"])
@@ -28,6 +42,7 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Stretched]:
     """Two connected arrays whose volumes are not paired yet."""
     pair = Stretched()
     for site in (pair.a, pair.b):
+        site.identity = replace(site.identity, has_atomic_writes=True)
         if request.param:
             site.disk.volume.enable_fast_path()
     async with pair:
@@ -83,7 +98,7 @@ async def test_write_takes_one_round_trip_and_crosses_the_link_once(
     frames = await execute_in_one_round_trip(pair, cdb, data)
     assert len(data) <= sum(len(frame.payload) for frame in frames) < len(data) + BLOCK
     flags = {frame.flags for frame in frames if frame.type in (FrameType.FORWARD_WRITES, FrameType.FORWARDED)}
-    assert flags == {WriteFlag.FUA if kind == "FUA" else 0}
+    assert flags == {WriteFlag.FUA if kind in ("FUA", "WRITE AND VERIFY") else 0}
     for site in (pair.a, pair.b):
         assert bytes(await site.disk.volume.read(3 * BLOCK, len(data))) == data
 
@@ -109,3 +124,78 @@ async def test_read_modify_write_takes_one_round_trip(pair: Stretched, cdb: str,
     assert await write(pair.a, 0, "a")
     await execute_in_one_round_trip(pair, cdb, data)
     assert pair.a.stored(0) == pair.b.stored(0) == "c"
+
+
+async def start(pair: Stretched, kind: str) -> "asyncio.Future[TaskOutcome]":
+    cdb, data, _ = COMMANDS[kind]
+    running = asyncio.ensure_future(execute(pair.b, cdb, data))
+    await pair.quiet()
+    return running
+
+
+@pytest.mark.parametrize("kind", COMMANDS)
+async def test_command_that_writes_one_range_takes_one_round_trip(pair: Stretched, kind: str) -> None:
+    await pair.mirror()
+    await pair.a.lu.volume.write(3 * BLOCK, OLD)
+    cdb, data, expected = COMMANDS[kind]
+    await execute_in_one_round_trip(pair, cdb, data)
+    assert [site.disk.volume.contents(3 * BLOCK, 2 * BLOCK) for site in (pair.a, pair.b)] == [expected] * 2
+
+
+@pytest.mark.parametrize("site", "ab")
+@pytest.mark.parametrize("kind", COMMANDS)
+async def test_command_waits_for_both_disks(pair: Stretched, kind: str, site: str) -> None:
+    await pair.mirror()
+    disk = pair.site(site).disk.volume
+    disk.hold("write")
+    disk.hold("unmap")
+    running = await start(pair, kind)
+    assert not running.done()
+    disk.release()
+    assert (await running).status is ScsiStatus.GOOD
+
+
+async def test_unmap_of_two_ranges_waits_for_the_second(pair: Stretched) -> None:
+    await pair.mirror()
+    disk, data = pair.a.disk.volume, unmap_parameter_list([(3, 2), (9, 2)])
+    disk.on_call = lambda call: disk.hold("unmap") if call.offset_bytes == 9 * BLOCK else None
+    running = asyncio.ensure_future(execute(pair.b, "42000000000000002800", data))
+    await pair.quiet()
+    assert disk.held("unmap") and not running.done()
+    disk.release()
+    assert (await running).status is ScsiStatus.GOOD
+
+
+async def test_unmap_without_a_write_cache_waits_for_its_flush(pair: Stretched) -> None:
+    await pair.mirror()
+    pair.a.lu.is_write_through = True
+    pair.a.disk.volume.hold("flush")
+    running = await start(pair, "UNMAP")
+    assert not running.done()
+    pair.a.disk.volume.release()
+    assert (await running).status is ScsiStatus.GOOD
+
+
+async def test_write_at_the_p_vol_does_not_complete_a_forwarded_unmap_of_its_blocks(pair: Stretched) -> None:
+    await pair.mirror()
+    pair.a.disk.volume.hold("unmap")
+    held = await pair.a.replica.range_lock.acquire_exclusive(3 * BLOCK, 4 * BLOCK)
+    writing = asyncio.ensure_future(execute(pair.a, "2a000000000300000200", OLD))
+    await pair.quiet()
+    running = await start(pair, "UNMAP")
+    pair.a.replica.range_lock.release(held)
+    await writing
+    await pair.quiet()
+    assert not running.done()
+    pair.a.disk.volume.release()
+    assert (await running).status is ScsiStatus.GOOD
+
+
+@pytest.mark.parametrize("kind", ["UNMAP", "WRITE ATOMIC"])
+async def test_host_may_retry_a_repeatable_command_after_a_link_loss(pair: Stretched, kind: str) -> None:
+    await pair.mirror()
+    pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
+    running = await start(pair, kind)
+    await pair.connect()
+    sense = decode_sense((await running).sense)
+    assert (sense.sense_key, sense.asc_ascq) == (2, 0x040A)
