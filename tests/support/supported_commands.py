@@ -22,7 +22,7 @@ SUPPORTED: dict[int, frozenset[int]] = {
     0x9E: frozenset({0x10, 0x12}),  # READ CAPACITY(16), GET LBA STATUS (SBC-3 5.4, 5.16)
     0xA3: frozenset({0x0A, 0x0C, 0x0D}),  # REPORT TARGET PORT GROUPS, the two REPORT SUPPORTED (SPC-4 6.34 to 6.37)
     0xA4: frozenset({0x0A}),  # SET TARGET PORT GROUPS (SPC-4 6.45)
-    0xC0: frozenset({0x00, 0x01}),  # vendor-specific pair commands
+    0xC0: frozenset({0x00, 0x01, 0x02}),  # vendor-specific pair commands
     0xC1: frozenset(range(11)),
 }
 

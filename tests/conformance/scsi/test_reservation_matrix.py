@@ -94,6 +94,7 @@ AF    -       C        A   C   A           A      C       SBC-3 t13 VERIFY
 B7    -       C        A   C   A           A      C       SBC-3 t13 READ DEFECT DATA
 C0    00      A        A   A   A           A      A       vendor-specific: pair status
 C0    01      A        A   A   A           A      A       vendor-specific: array status
+C0    02      A        A   A   A           A      A       vendor-specific: pair names
 C1    00      A        A   A   A           A      A       vendor-specific
 C1    01      A        A   A   A           A      A       vendor-specific
 C1    02      A        A   A   A           A      A       vendor-specific

@@ -201,7 +201,7 @@ def test_invalid_cdb_field_sets_the_field_pointer(index: int, value: int, pointe
     assert (error.value.field_pointer, error.value.in_parameter_list) == (pointer, False)
 
 
-@pytest.mark.parametrize("service_action", range(2, 32))
+@pytest.mark.parametrize("service_action", range(3, 32))
 def test_unknown_service_action_of_pair_control_in_is_rejected(service_action: int) -> None:
     with pytest.raises(CheckCondition) as error:
         decode_pair_control_in(bytes([0xC0, service_action]) + bytes(14))
