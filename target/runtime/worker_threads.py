@@ -18,6 +18,8 @@ from queue import Empty, SimpleQueue
 from typing import Any, TypeAlias, TypeVar
 from weakref import WeakSet
 
+from target.runtime.eager import EagerFuture
+
 THREADS_PER_DISK = 20
 _IDLE_SECONDS = 10.0
 """How long a thread waits for work before it ends."""
@@ -70,7 +72,7 @@ class WorkerThreads:
 
     def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
         """Run ``work`` in a thread and return a future for its result. Raises OSError after :meth:`shut_down`."""
-        future: asyncio.Future[_T] = asyncio.Future()
+        future: EagerFuture[_T] = EagerFuture()
         self.call(work, partial(_complete, future))
         return future
 
@@ -95,13 +97,8 @@ class WorkerThreads:
         self._drained.set()
 
 
-def _complete(future: "asyncio.Future[Any]", result: Any, error: BaseException | None) -> None:
-    if future.done():  # cancelled
-        return
-    if error is None:
-        future.set_result(result)
-    else:
-        future.set_exception(error)
+def _complete(future: EagerFuture[Any], result: Any, error: BaseException | None) -> None:
+    future.complete(result if error is None else error)
 
 
 class _Pool:
