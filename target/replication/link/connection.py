@@ -8,9 +8,9 @@ import ssl
 import time
 from asyncio.trsock import TransportSocket
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from math import inf
-from typing import Protocol, cast
+from typing import Protocol
 
 from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEOUT_SECONDS
 from storage_model.process.tcp import get_remote_host
@@ -20,10 +20,10 @@ from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe
-from target.replication.link.protocol import LinkEvent, LinkOpened, LinkProtocol, RequestsDone
+from target.replication.link.protocol import LinkEvent, LinkOpened, LinkProtocol
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.send_window import SendWindow
-from target.replication.link.tls import LinkTls, certificate_mismatch, detach_unless_tls
+from target.replication.link.tls import LinkTls, TlsStream, detach_unless_tls
 from target.runtime.loop_handoff import HandoffLoop, noop
 from target.runtime.socket_writing import send_now
 
@@ -45,13 +45,15 @@ _LARGE_PAYLOAD_BYTES = 64 << 10
 """A request with a larger payload than this is sent immediately instead of being batched."""
 # Module-level aliases, because an enum attribute lookup costs more than the rest of the line that uses it.
 _ANSWER = FrameType.ANSWER
-_PROGRESS_FRAMES = (FrameType.PING, FrameType.DELAY_PROBE, FrameType.DELAY_REPLY)
-_PROBE_FRAMES = (FrameType.PROBE_REQUEST, FrameType.PROBE_RESULT)
-_WRITE_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED)
-_HOST_COMMAND_FRAMES = (FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM)
+_PROGRESS_FRAMES = {FrameType.PING, FrameType.DELAY_PROBE, FrameType.DELAY_REPLY}
+_PROBE_FRAMES = {FrameType.PROBE_REQUEST, FrameType.PROBE_RESULT}
+_WRITE_FRAMES = {FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED}
+_HOST_COMMAND_FRAMES = {FrameType.FORWARD, FrameType.FORWARD_WRITES, FrameType.CONFIRM}
 """Requests that carry host commands and have no link timeout: a slow command does not mean that the peer failed."""
-_UNTIMED_FRAMES = (*_HOST_COMMAND_FRAMES, FrameType.READ)
+_UNTIMED_FRAMES = {*_HOST_COMMAND_FRAMES, FrameType.READ}
 """The answer to a READ may wait long for a full link. The peer itself times out a READ that waits for its disk."""
+_EAGER_FRAMES = {*_WRITE_FRAMES, *_HOST_COMMAND_FRAMES, FrameType.FLUSH}
+"""Requests for which hosts are waiting. Their handlers start at once, and without a task."""
 _TRANSPORT_CHUNK_BYTES = 64 << 10
 """Maximum bytes passed to the asyncio transport at once when the socket is full. The transport copies them."""
 _HOUSEKEEPING_SECONDS = 0.4
@@ -100,16 +102,16 @@ class LinkConnectionOwner(Protocol):
     sites: SiteNames
     tls: LinkTls | None
     receive_buffer: memoryview
+    ciphertext_buffer: memoryview
     scheduler: LinkScheduler
     probe: LinkProbe
     connections: "dict[LinkConnection, str]"
-    tasks: dict[asyncio.Task[None], int]
+    handler_count: int
     handler_bytes: int
     get_peer_identity: Callable[[], str | None]
     on_identity_refused: Callable[[Hello], None]
     on_other_protocol: Callable[[socket.socket], None] | None
     write_now: Callable[[Frame], bool]
-    on_frame: Callable[[Frame], Awaitable[None]]
 
     @property
     def is_dialer(self) -> bool: ...
@@ -121,9 +123,7 @@ class LinkConnectionOwner(Protocol):
     def track_request(self, connection: "LinkConnection", frame: Frame) -> int: ...
     def untrack_request(self, number: int) -> None: ...
     def time_out_stalled(self, connection: "LinkConnection", now: float) -> None: ...
-    def spawn(
-        self, coroutine: Awaitable[None], connection: "LinkConnection", payload_bytes: int, *, at_once: bool
-    ) -> None: ...
+    def handle_frame(self, frame: Frame, connection: "LinkConnection", *, at_once: bool) -> None: ...
 
 
 class LinkConnection(asyncio.BufferedProtocol):
@@ -139,9 +139,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         self.dialed_address = dialed_address
         self._is_probe = is_probe
         self._loop = asyncio.get_running_loop()  # cached because each lookup costs a system call
+        self._handoff_loop = self._loop if isinstance(self._loop, HandoffLoop) else None
         self._transport: asyncio.Transport | None = None
-        self._socket: TransportSocket | None = None  # None with TLS, which must go through the transport
-        self._descriptor = -1
         self._unsent: list[Buffer] = []  # data to send once the transport's buffer has drained
         self._backlog = AnswerBacklog()
         self.window = SendWindow()
@@ -150,10 +149,9 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._expects_large = False  # the last payload was large, so the next one probably is too
         self.hello = owner.make_hello(is_probe=is_probe)
         self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.sites)
-        self._tls = owner.tls
-        self._tls_task: asyncio.Task[None] | None = None
-        self._early_data = bytearray()  # decrypted in the loop iteration that completed the TLS handshake
-        self._has_started_tls = False
+        self._tls = None if owner.tls is None else TlsStream(owner.tls, is_dialer=owner.is_dialer)
+        self._is_securing = self._tls is not None  # until the TLS handshake is complete
+        self._sniffing: asyncio.Task[None] | None = None
         self._has_received = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = 0.0
@@ -170,6 +168,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         self.is_established = False
         self.peer_certificate = b""
         """The certificate that the peer has presented, in DER format; empty without TLS."""
+        self.is_paused = False
+        """Whether reading is paused because too many handlers are running."""
         self.is_congested = False
         """Whether data is queued because the socket's send buffer is full."""
         self.closed: asyncio.Future[bool] = self._loop.create_future()
@@ -183,55 +183,35 @@ class LinkConnection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
+        transport.set_write_buffer_limits(0)
+        self._socket: TransportSocket = transport.get_extra_info("socket")
+        self._descriptor = self._socket.fileno()
         self._owner.admit(self, get_remote_host(transport))
-        if self._tls is not None:
-            # Start TLS only now, so that the connection limit and handshake timeout also cover the TLS handshake.
-            self._tls_task = asyncio.create_task(self._start_tls(transport, self._tls))
+        self._schedule_timer()
+        if self._tls is None:
+            self._flush()
+        elif accept := self._owner.on_other_protocol:
+            self._sniffing = asyncio.create_task(self._sniff_protocol(transport, accept))
         else:
-            transport.set_write_buffer_limits(0)
-            self._socket = cast(TransportSocket, transport.get_extra_info("socket"))
-            self._descriptor = self._socket.fileno()
-        self._flush()
+            self.buffer_updated(0)  # the dialer begins the TLS handshake
 
-    async def _start_tls(self, transport: asyncio.Transport, tls: LinkTls) -> None:
-        self._has_started_tls = True  # from here on, received bytes come through TLS
-        loop = asyncio.get_running_loop()
-        is_dialer = self._owner.is_dialer
+    async def _sniff_protocol(self, transport: asyncio.Transport, accept: Callable[[socket.socket], None]) -> None:
+        """Pass the socket to ``accept`` if the client does not begin with a TLS handshake."""
         try:
-            if (accept := self._owner.on_other_protocol) and (other := await detach_unless_tls(transport)):
-                accept(other)
-                self._tls_task, self._is_probe = None, True  # not a failed handshake
-                self.disconnect("the client uses another protocol")
-                return
-            secured = await loop.start_tls(
-                transport,
-                self,
-                tls.context(is_dialer=is_dialer),
-                server_side=not is_dialer,
-                ssl_handshake_timeout=PEER_TIMEOUT_SECONDS,
-                ssl_shutdown_timeout=1.0,
-            )
-        except (OSError, ValueError) as error:
-            self._tls_task = None
+            other = await detach_unless_tls(transport)
+        except OSError as error:
             self.disconnect(_describe_tls_error(error, self._owner.sites))
             return
-        self._tls_task = None
-        if secured is None or self.closed.done():
-            transport.abort()
-            return
-        self._transport = secured
-        self._tls = None
-        peer = secured.get_extra_info("ssl_object")
-        mismatch = certificate_mismatch(peer, self._owner.hello.peer_serial)
-        if mismatch is not None:
-            self.reject(mismatch)
-            return
-        self.peer_certificate = peer.getpeercert(binary_form=True)
-        early, self._early_data = self._early_data, bytearray()
-        self._has_received = self._has_received or bool(early)
-        self._process_events(self._link.receive_data(early, time.monotonic()))
+        if other is None:
+            transport.resume_reading()
+        else:
+            accept(other)
+            self._is_probe = True  # not a failed handshake
+            self.disconnect("the client uses another protocol")
 
     def get_buffer(self, sizehint: int) -> memoryview:
+        if self._tls is not None:
+            return self._owner.ciphertext_buffer
         return self._shared_buffer() if self._payload_buffer is None else self._payload_buffer
 
     def _shared_buffer(self) -> memoryview:
@@ -245,13 +225,34 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._tls is not None:
-            self._early_data += self._owner.receive_buffer[:nbytes]
-            if not self._has_started_tls:
-                self.disconnect("data before TLS was started")
-            return
-        self._has_received = True
-        if self._process_bytes(nbytes) != 1 and self._socket is not None:
+            self._tls.receive_data(self._owner.ciphertext_buffer[:nbytes])
+            self._decrypt(self._tls)
+        elif self._process_bytes(nbytes) != 1:
             self._drain_socket()
+
+    def _decrypt(self, tls: TlsStream) -> None:
+        """Continue the TLS handshake, and then handle the data that has arrived."""
+        try:
+            if self._is_securing and not self._secure(tls):
+                return
+            while count := tls.decrypt_into(self._payload_buffer or self._shared_buffer()):
+                self._process_bytes(count)
+                if not tls.has_data or self.closed.done():
+                    return
+        except ssl.SSLError as error:
+            self._is_securing = True  # only the alert can be sent
+            self.disconnect(_describe_tls_error(error, self._owner.sites))
+
+    def _secure(self, tls: TlsStream) -> bool:
+        """Continue the TLS handshake. Return True once it has authenticated the peer. Raises ssl.SSLError."""
+        if tls.try_handshake():
+            self._is_securing = False
+            if mismatch := tls.find_mismatch(self._owner.hello.peer_serial):
+                self.reject(mismatch)
+                return False
+            self.peer_certificate = tls.peer_certificate
+        self._flush()
+        return not self._is_securing
 
     def _process_bytes(self, nbytes: int) -> int:
         """Parse and handle ``nbytes`` newly received bytes. Return the number of link events that they produced.
@@ -259,29 +260,17 @@ class LinkConnection(asyncio.BufferedProtocol):
         If a large frame is being received, the first bytes are in its payload buffer. The rest are in the shared
         receive buffer.
         """
-        now = time.monotonic()
-        payload_buffer = self._payload_buffer
-        self._expects_large = payload_buffer is not None
+        now, payload_buffer = time.monotonic(), self._payload_buffer
+        self._has_received, self._expects_large = True, payload_buffer is not None
         if payload_buffer is None:
             events = self._link.receive_data(self._owner.receive_buffer[:nbytes], now)
         else:
             events = self._link.payload_received(min(nbytes, len(payload_buffer)), now)
             if nbytes > len(payload_buffer):
                 events += self._link.receive_data(self._owner.receive_buffer[: nbytes - len(payload_buffer)], now)
-        self._process_events(events)
-        self._payload_buffer = self._link.payload_buffer()  # prepared now, to keep it off the next receive's latency
+        self._payload_buffer = self._link.payload_buffer()  # first, because a handoff lets the next receive begin
+        self._handle(iter(events))
         return len(events)
-
-    def _process_events(self, events: list[LinkEvent]) -> None:
-        self._is_flush_pending = True  # immediate answers are sent together by _handle_pending
-        self._pending_events = iter(events)
-        self._handle_pending()
-
-    def _handle_pending(self) -> None:
-        self._handle(self._pending_events)
-        if isinstance(self._loop, HandoffLoop):
-            self._loop.on_handoff = noop
-        self._flush()
 
     def _resume_after_handoff(self) -> None:
         """Continue handling received frames while the handler of one frame is blocked in disk I/O.
@@ -291,8 +280,9 @@ class LinkConnection(asyncio.BufferedProtocol):
         if self._current_write is not None:  # track the write so that time_out_stalled can answer it
             self._stalled_requests[self._current_write.request] = self._owner.track_request(self, self._current_write)
             self._current_write = None
-        self._payload_buffer = self._link.payload_buffer()
-        self._handle_pending()
+        self._handle(self._pending_events)
+        if self._tls is not None and not self.closed.done():
+            self._decrypt(self._tls)
 
     def _drain_socket(self) -> None:
         """Read more data directly, saving an event-loop iteration. The number of reads is limited for fairness.
@@ -302,7 +292,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         transport, buffer = self._transport, self._owner.receive_buffer
         assert transport is not None
         for _ in range(_MAX_READS_PER_WAKEUP - 1):
-            if transport.is_closing() or not transport.is_reading():
+            if transport.is_closing() or self.is_paused:
                 return
             # After a large payload, read only the next header, because another large payload may follow it.
             buffers = (
@@ -320,69 +310,72 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         peer = self._owner.sites.peer
-        if error is not None:
-            self._close_reason = describe_network_error(error, self._owner.sites)
-        elif self._owner.tls is not None and not self._has_received:
-            # TLS 1.3 verifies the client certificate last, and some Python versions do not send the resulting alert.
+        if self._tls is not None and not self._has_received:
+            # TLS 1.3 verifies the client certificate last, and the resulting alert may be lost in a reset.
             self._close_reason = _describe_tls_close(self._owner.sites)
+        elif error is not None:
+            self._close_reason = describe_network_error(error, self._owner.sites)
         if self._owner.is_dialer and self._owner.tls is None and not self._has_received:
             hint = f"no data received: check that remote_copy.peer is {peer}'s remote_copy.listen"
             self._close_reason = f"{self.close_reason}; {hint}"
         self._on_closed()
 
-    def _handle(self, events: Iterable[LinkEvent]) -> None:
+    def _handle(self, events: Iterator[LinkEvent]) -> None:
+        """Handle ``events``, and send their immediate answers together.
+
+        Requests and answers both run code that may write to a disk, so every event must be ready for a handoff.
+        """
         for event in events:
             if self.closed.done():
-                return
+                break
+            self._pending_events, self._current_write, self._is_flush_pending = events, None, True
+            if self._handoff_loop is not None:
+                self._handoff_loop.on_handoff = self._resume_after_handoff
             if isinstance(event, Frame):
-                self._dispatch_frame(event)
-            elif isinstance(event, RequestsDone):
-                self._complete_requests(event.requests, Frame(FrameType.ANSWER))
+                if event.type is not _ANSWER:
+                    self._dispatch_frame(event)
+                elif waiting := self._in_flight.pop(event.request, None):
+                    waiting[0](event)
             elif isinstance(event, LinkOpened):
                 self.is_established = True
+                self._schedule_timer()
                 self._send_delay_probe()
                 self._owner.on_established(self, event.hello)
             else:
                 if event.peer is not None:
                     self._owner.on_identity_refused(event.peer)
                 self.disconnect(event.reason)
+        if self._handoff_loop is not None:
+            self._handoff_loop.on_handoff = noop
+        self._is_flush_pending = False
+        if self._queued_frames or not self.is_established:  # the protocol queues ACCEPT by itself
+            self._flush()
 
     def _dispatch_frame(self, frame: Frame) -> None:
-        if frame.type is _ANSWER:
-            self._complete_requests((frame.request,), frame)
-            return
-        writes = frame.type in _WRITE_FRAMES
-        at_once = writes or frame.type in _HOST_COMMAND_FRAMES
-        if at_once and isinstance(self._loop, HandoffLoop):
-            self._current_write, self._loop.on_handoff = frame if writes else None, self._resume_after_handoff
-        if writes and not self.is_congested:
-            done = self._owner.write_now(frame)
+        owner, kind = self._owner, frame.type
+        if kind in _WRITE_FRAMES and not self.is_congested:
+            self._current_write = frame
+            done = owner.write_now(frame)
             if self._stalled_requests:
-                self._owner.untrack_request(self._stalled_requests.pop(frame.request, 0))
+                owner.untrack_request(self._stalled_requests.pop(frame.request, 0))
             if done:
                 self._link.acknowledge(frame.request)
                 self._schedule_flush()
                 return
-        if frame.type in _PROGRESS_FRAMES:
+        if kind in _PROGRESS_FRAMES:
             self._on_progress_frame(frame)
             return
-        if frame.type in _PROBE_FRAMES:
-            self._owner.probe.receive(frame)
+        if kind in _PROBE_FRAMES:
+            owner.probe.receive(frame)
             return
         self._current_write = None  # from here on the owner tracks the request
         if frame.request:
-            frame.request = self._owner.track_request(self, frame)
-        owner = self._owner
-        owner.spawn(owner.on_frame(frame), self, len(frame.payload), at_once=at_once)
-        is_overloaded = len(owner.tasks) > _MAX_HANDLERS or owner.handler_bytes > _MAX_HANDLER_BYTES
+            frame.request = owner.track_request(self, frame)
+        owner.handle_frame(frame, self, at_once=kind in _EAGER_FRAMES)
+        is_overloaded = owner.handler_count > _MAX_HANDLERS or owner.handler_bytes > _MAX_HANDLER_BYTES
         if is_overloaded and self._transport is not None:
+            self.is_paused = True
             self._transport.pause_reading()
-
-    def _complete_requests(self, requests: tuple[int, ...], frame: Frame) -> None:
-        for request in requests:
-            waiting = self._in_flight.pop(request, None)
-            if waiting is not None:
-                waiting[0](frame)
 
     def _on_progress_frame(self, frame: Frame) -> None:
         if frame.type is FrameType.DELAY_PROBE:
@@ -437,7 +430,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         is_only_request = not self._in_flight
         self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
         self._in_flight[frame.request] = on_reply, inf if frame.type in _UNTIMED_FRAMES else time.monotonic()
-        self._count_payload(len(frame.payload))
+        if frame.payload:
+            self._count_payload(len(frame.payload))
         if at_once or is_only_request or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
             self._flush()  # let the peer work in parallel with the local I/O
         else:
@@ -453,12 +447,17 @@ class LinkConnection(asyncio.BufferedProtocol):
     def set_stretched(self, has_stretched_pairs: bool) -> None:
         """Select the timeouts for a link with or without stretched pairs, after a reload has changed the pairs."""
         self._link.has_stretched_pairs = has_stretched_pairs
+        self._schedule_timer()
 
-    def send(self, frame: Frame) -> None:
+    def send(self, frame: Frame, *, at_once: bool = False) -> None:
+        """Queue an answer or notification. With ``at_once``, do not wait for the end of this event-loop iteration."""
         self._link.send(frame)
         if frame.payload:
             self._count_payload(len(frame.payload))
-        self._schedule_flush()
+        if at_once and not self._is_flush_pending:
+            self._flush()
+        else:
+            self._schedule_flush()
 
     def _schedule_flush(self) -> None:
         """Flush at the end of this event-loop iteration, or immediately once ``_MAX_FRAMES_PER_SEND`` are queued."""
@@ -472,27 +471,27 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _flush(self) -> None:
         self._is_flush_pending = False
         self._queued_frames = 0
-        if self._transport is None or self._transport.is_closing():
-            return
-        data = [] if self._tls is not None else self._link.data_to_send(time.monotonic())
-        if data:
+        if self._transport is not None and not self._transport.is_closing() and (data := self._take_data()):
             self._send(self._transport, data)
-        self._schedule_timer()
+
+    def _take_data(self) -> list[Buffer]:
+        """Remove and return the bytes to send. Frames stay queued until TLS has authenticated the peer."""
+        data = [] if self._is_securing else self._link.data_to_send(time.monotonic())
+        if self._tls is None:
+            return data
+        return [records] if (records := self._tls.encrypt(data)) else []
 
     def maybe_resume_reading(self) -> None:
         """Resume reading if the handler count and their payload bytes have fallen below half of their limits."""
         transport, owner = self._transport, self._owner
-        if self._tls is not None or transport is None or transport.is_reading() or transport.is_closing():
+        if transport is None or transport.is_closing():
             return
-        if len(owner.tasks) < _MAX_HANDLERS // 2 and owner.handler_bytes < _MAX_HANDLER_BYTES // 2:
+        if owner.handler_count < _MAX_HANDLERS // 2 and owner.handler_bytes < _MAX_HANDLER_BYTES // 2:
+            self.is_paused = False
             transport.resume_reading()
 
     def _send(self, transport: asyncio.Transport, data: list[Buffer]) -> None:
         """Write ``data`` directly to the socket if possible, because the transport would copy all unsent bytes."""
-        if self._socket is None:
-            transport.writelines(data)
-            self._backlog.on_queued(sum(map(len, data)))
-            return
         if self._unsent or transport.get_write_buffer_size():
             self._unsent += data
             self._backlog.on_queued(sum(map(len, data)))
@@ -533,7 +532,8 @@ class LinkConnection(asyncio.BufferedProtocol):
             self.disconnect(f"{self._owner.sites.peer} sends requests but does not read the answers")
 
     def _schedule_timer(self) -> None:
-        deadline = self._link.next_deadline()
+        """Start the timer, or move it forward. Traffic only postpones the deadline, and so need not call this."""
+        deadline = None if self.closed.done() else self._link.next_deadline()
         if deadline is None or (self._timer is not None and self._timer_deadline <= deadline):
             return
         if self._timer is not None:
@@ -545,7 +545,7 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _on_timer(self) -> None:
         self._timer = None
         now = time.monotonic()
-        self._handle(self._link.handle_deadline(now))
+        self._handle(iter(self._link.handle_deadline(now)))
         self._owner.time_out_stalled(self, now)
         self._check_timeouts(now)
         if self.is_established and now >= self._housekeeping_at:
@@ -554,6 +554,7 @@ class LinkConnection(asyncio.BufferedProtocol):
                 self._send_delay_probe()
             self._owner.scheduler.expire_unsent()
         self._flush()
+        self._schedule_timer()
 
     def reject(self, reason: str) -> None:
         """Send ``reason`` to the peer in a REFUSED frame and disconnect."""
@@ -564,9 +565,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         """Send the queued data and close the connection. Requests in flight fail with LinkDown."""
         self._close_reason = reason
         if self._transport is not None and not self._transport.is_closing():
-            if self._tls is None:
-                unsent, self._unsent = self._unsent, []
-                self._transport.write(b"".join(unsent + self._link.data_to_send(time.monotonic())))
+            unsent, self._unsent = self._unsent, []
+            self._transport.write(b"".join(unsent + self._take_data()))
             self._transport.close()
             if self._transport.get_write_buffer_size():  # otherwise a peer that never reads keeps the socket open
                 self._loop.call_later(PEER_TIMEOUT_SECONDS, self._transport.abort)
@@ -577,8 +577,8 @@ class LinkConnection(asyncio.BufferedProtocol):
             return
         self.closed.set_result(self.is_established)
         self._owner.connections.pop(self, None)
-        if self._tls_task is not None:
-            self._tls_task.cancel()
+        if self._sniffing is not None:
+            self._sniffing.cancel()
         if self._timer is not None:
             self._timer.cancel()
         waiting, self._in_flight = self._in_flight, {}
@@ -605,21 +605,19 @@ def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
 
 def describe_network_error(error: Exception, sites: SiteNames) -> str:
     """Return the cause of a failed or lost connection in words, without an error number."""
-    if isinstance(error, ssl.SSLError):
-        return _describe_tls_error(error, sites)
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)  # resolver errors are negative
     return str(error) or "timeout"
 
 
 def _describe_tls_error(error: Exception, sites: SiteNames) -> str:
-    """Format an OpenSSL or asyncio error as one line for the log."""
+    """Format an OpenSSL or socket error as one line for the log."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"TLS: {sites.peer}'s certificate was rejected: {error.verify_message}"
+    if isinstance(error, ConnectionError | ssl.SSLZeroReturnError):
+        return _describe_tls_close(sites)
     if isinstance(error, ssl.SSLError) and error.reason:
         return f"TLS: {error.reason.replace('_', ' ').lower()}"
-    if isinstance(error, ConnectionError):  # asyncio's has no text
-        return _describe_tls_close(sites)
     return f"TLS: {str(error) or type(error).__name__}"
 
 

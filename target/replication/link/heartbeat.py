@@ -65,7 +65,10 @@ class Heartbeat:
 
     def is_fresh(self, number: int) -> bool:
         """Return whether heartbeat ``number`` was sent less than ``MAX_FORWARD_AGE_SECONDS`` ago."""
-        return any(sent == number and self._clock() - at < MAX_FORWARD_AGE_SECONDS for sent, at in self._sent)
+        for sent, at in reversed(self._sent):  # it is usually the latest one
+            if sent == number:
+                return self._clock() - at < MAX_FORWARD_AGE_SECONDS
+        return False
 
     @property
     def has_lease(self) -> bool:

@@ -36,7 +36,8 @@ from storage_model.volume import Buffer
 _MAX_REASON_LENGTH = 300
 _MIN_HELLO_BYTES = 32 << 10
 """HELLO is padded to this length, so that the link does not come up on a path that drops full-size packets."""
-_FAST_PATH_FRAMES = (FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FORWARD_WRITES, FrameType.ANSWER)
+_OWN_FRAMES = frozenset((FrameType.HELLO, FrameType.ACCEPT, FrameType.REFUSED, FrameType.PING, FrameType.ANSWERS))
+"""The frames that this module interprets after the handshake."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,13 +45,6 @@ class LinkOpened:
     """Event: both arrays have accepted each other's HELLO. ``hello`` is the peer's HELLO."""
 
     hello: Hello
-
-
-@dataclass(slots=True)  # not frozen, which would more than double the cost of an event
-class RequestsDone:
-    """Event: the peer answered all of ``requests`` with DONE and no payload."""
-
-    requests: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +56,7 @@ class LinkFailed:
     """The peer's HELLO, if either array refuses the identity of the other."""
 
 
-LinkEvent = LinkOpened | Frame | RequestsDone | LinkFailed
+LinkEvent = LinkOpened | Frame | LinkFailed
 """An event from ``LinkProtocol``. A ``Frame`` is a request, answer or notification for the caller to handle."""
 
 
@@ -118,7 +112,7 @@ class LinkProtocol:
         events: list[LinkEvent] = []
         try:
             for frame in frames:
-                if frame.type in _FAST_PATH_FRAMES and self._is_established:
+                if self._is_established and frame.type not in _OWN_FRAMES:
                     events.append(frame)
                     continue
                 events += self._receive_frame(frame)
@@ -144,8 +138,8 @@ class LinkProtocol:
         if frame.type in (FrameType.HELLO, FrameType.ACCEPT):
             raise RemoteProtocolError(f"a second {frame.type.name} after the handshake", 0)
         if frame.type is FrameType.ANSWERS:
-            return [RequestsDone(decode_numbers(frame))]
-        return [] if frame.type is FrameType.PING and not frame.request else [frame]
+            return [Frame(FrameType.ANSWER, request=request) for request in decode_numbers(frame)]
+        return [frame] if frame.request else []  # a PING that reports progress, or only a keepalive
 
     def _receive_hello(self, frame: Frame) -> list[LinkEvent]:
         if frame.type is not FrameType.HELLO:
@@ -206,7 +200,7 @@ class LinkProtocol:
 
     def _flush_acks(self) -> None:
         done, self._pending_acks = self._pending_acks, []
-        self.send(answers_frame(done))
+        self._outgoing += answers_frame(done).encode()
 
     def reject(self, reason: str) -> None:
         """Queue a REFUSED frame with the ``reason`` why this array is about to disconnect.

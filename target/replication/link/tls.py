@@ -21,7 +21,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from storage_model.volume import Buffer
+
 ARRAY_URI_PREFIX = "urn:pairvol:array:"
+_MAX_JOINED_BYTES = 32 << 10
+"""Up to this size, copying the buffers into one costs less than a TLS record for each."""
 _URI_TAG = 0x86
 """The DER tag of a URI in a subjectAltName (RFC 5280 §4.2.1.6)."""
 _HANDSHAKE_RECORD = b"\x16"
@@ -60,19 +64,69 @@ class LinkTls:
         own, *_ = read_certificates(certificate_file)
         return cls(contexts[0], contexts[1], own, read_certificates(ca_file))
 
-    def context(self, *, is_dialer: bool) -> ssl.SSLContext:
-        """Return the client context for the connecting array, or the server context for the listening one."""
-        return self.client_context if is_dialer else self.server_context
 
+class TlsStream:
+    """One TLS connection, without I/O. Its methods raise ssl.SSLError; :meth:`encrypt` then returns the alert.
 
-def certificate_mismatch(peer: ssl.SSLObject, serial: str) -> str | None:
-    """Return why the peer's CA-verified certificate does not identify array ``serial``, or None if it does."""
-    certificate: Any = peer.getpeercert() or {}
-    names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
-    if ARRAY_URI_PREFIX + serial in names:
-        return None
-    found = ", ".join(map(str, names)) or "no array"
-    return f"the certificate at the other end is for {found}, not for {ARRAY_URI_PREFIX}{serial}"
+    asyncio's TLS transport would cost about 20 more Python calls for each frame.
+    """
+
+    def __init__(self, tls: LinkTls, *, is_dialer: bool) -> None:
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        context = tls.client_context if is_dialer else tls.server_context
+        self._session = context.wrap_bio(self._incoming, self._outgoing, server_side=not is_dialer)
+        self.receive_data = self._incoming.write
+        """Add bytes from the socket."""
+        self.has_data = False
+        """Whether the last call of :meth:`decrypt_into` may have left data for another call."""
+
+    def try_handshake(self) -> bool:
+        """Continue the handshake with the received bytes. Return True if it is complete."""
+        try:
+            self._session.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        return True
+
+    def decrypt_into(self, buffer: memoryview) -> int:
+        """Fill ``buffer`` with received data as far as possible, and return the number of bytes."""
+        filled, size, incoming = 0, len(buffer), self._incoming
+        read: Any = self._session.read  # the type stub omits the form that returns a count
+        try:
+            while count := read(size - filled, buffer[filled:]):
+                filled += count
+                if filled == size or not incoming.pending:
+                    break
+            else:
+                if not filled:  # close_notify; OpenSSL would ignore, and so accumulate, all further bytes
+                    raise ssl.SSLZeroReturnError
+        except ssl.SSLWantReadError:  # the rest of a record has not arrived yet
+            pass
+        self.has_data = filled == size
+        return filled
+
+    def encrypt(self, buffers: Sequence[Buffer] = ()) -> bytes:
+        """Return the bytes to send: those of the handshake, and the records with ``buffers``."""
+        if sum(map(len, buffers)) > _MAX_JOINED_BYTES:
+            for buffer in buffers:
+                self._session.write(buffer)
+        elif buffers:
+            self._session.write(b"".join(buffers))
+        return self._outgoing.read()
+
+    @property
+    def peer_certificate(self) -> bytes:
+        """The peer's certificate in DER format, after the handshake."""
+        return self._session.getpeercert(binary_form=True) or b""
+
+    def find_mismatch(self, serial: str) -> str | None:
+        """Return why the peer's CA-verified certificate does not identify array ``serial``, or None if it does."""
+        certificate: Any = self._session.getpeercert() or {}
+        names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
+        if ARRAY_URI_PREFIX + serial in names:
+            return None
+        found = ", ".join(map(str, names)) or "no array"
+        return f"the certificate at the other end is for {found}, not for {ARRAY_URI_PREFIX}{serial}"
 
 
 def names_array(certificate: bytes, serial: str) -> bool:

@@ -12,9 +12,8 @@ import socket
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple
 
 from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.options.address import format_address, is_loopback
@@ -49,6 +48,7 @@ from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.tls import LinkTls
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
+from target.runtime.eager import EagerFuture
 from target.runtime.inflight_limit import InflightLimit
 
 log = logging.getLogger("pairvol.link")
@@ -64,6 +64,8 @@ _FORWARD_INFLIGHT_LIMITS = 512, 32 << 20
 The peer stops reading from the link when it has too many requests in progress. It would then also miss the answers that
 those requests are waiting for. These limits are half of that threshold.
 """
+# Enum lookups are slow in Python 3.11.
+_ANSWER, _WRITES, _FLUSH, _DISK_PROBE = FrameType.ANSWER, FrameType.WRITES, FrameType.FLUSH, FrameType.DISK_PROBE
 _DISK_IO_FRAMES = frozenset(
     (
         FrameType.WRITE,
@@ -78,7 +80,8 @@ _DISK_IO_FRAMES = frozenset(
 )
 
 
-class _PeerRequest(NamedTuple):
+@dataclass(slots=True)
+class _PeerRequest:
     """A request from the peer that this array has not answered yet.
 
     ``request`` is the ID that the peer gave it. ``pair`` is the LDEV number if the request needs disk I/O, else None.
@@ -187,13 +190,12 @@ class LinkTransport:
             FrameType.FORWARD: forwarded,
             FrameType.FORWARD_WRITES: forwarded,
         }
-        # Not counted as handlers, because they need reading to continue.
-        self._queued_requests = RunningTasks()
+        self._tasks = RunningTasks()
+        self._on_handlers_done: asyncio.Event | None = None  # exists while the link stops
         self.connections: dict[LinkConnection, str] = {}  # connection -> remote address, oldest first
-        self.tasks: dict[asyncio.Task[None], int] = {}
-        """The running frame handlers, each with the number of payload bytes that it holds."""
-        self.handler_bytes = 0
-        """The total payload bytes held by running handlers."""
+        self.handler_count = self.handler_bytes = 0
+        """The number of running frame handlers, and the payload bytes that they hold."""
+        self.ciphertext_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
         """The receive buffer shared by all connections. Its contents are processed before the next receive."""
 
@@ -329,15 +331,16 @@ class LinkTransport:
             self._dialer.cancel()
             await asyncio.gather(self._dialer, return_exceptions=True)
         self.close()
-        await asyncio.gather(*self.tasks, *self._queued_requests, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self.handler_count:
+            self._on_handlers_done = asyncio.Event()
+            await self._on_handlers_done.wait()
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
         """Send a request, subject to its in-flight limit. Awaiting the result returns the ANSWER or raises LinkDown."""
         connection = self._connection
         if connection is None:
-            refused: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-            _resolve_future(refused, _link_down_error())
-            return refused
+            return eager.fail(_link_down_error())
         limit = self._limits.get(frame.type)
         return _request_future(connection, frame) if limit is None else self._request_limited(limit, connection, frame)
 
@@ -351,10 +354,7 @@ class LinkTransport:
         elif (size := limit.try_acquire(len(frame.payload))) is not None:
             connection.send_request(frame, partial(_release_and_notify, limit, size, on_reply), at_once=True)
         else:
-            task = asyncio.create_task(
-                self._run_handler(self._send_request_limited(limit, connection, frame, on_reply), connection)
-            )
-            self._queued_requests.add(task)
+            self._tasks.add(asyncio.create_task(self._send_request_limited(limit, connection, frame, on_reply)))
 
     def call_soon(self, call: Callable[[], None]) -> None:
         """Schedule ``call`` to run after the current event-loop iteration."""
@@ -376,10 +376,12 @@ class LinkTransport:
         frame: Frame,
         on_reply: Callable[[Frame | LinkDown], None],
     ) -> None:
+        reply: Frame | LinkDown
         try:
-            on_reply(await self._request_limited(limit, connection, frame))
+            reply = await self._request_limited(limit, connection, frame)
         except LinkDown as error:
-            on_reply(error)
+            reply = error
+        self.call_soon(partial(on_reply, reply))
 
     def send(self, frame: Frame) -> None:
         """Send an answer or notification to the peer, or drop it if the link is down.
@@ -387,7 +389,7 @@ class LinkTransport:
         An answer is also dropped if its request arrived on an earlier connection or has already been answered.
         """
         connection = self._connection
-        if frame.type is FrameType.ANSWER:
+        if is_answer := frame.type is _ANSWER:
             pending = self._peer_requests.pop(frame.request, None)
             if pending is None or pending.connection is not connection:
                 return  # on another connection, the same ID could belong to a different request
@@ -395,7 +397,7 @@ class LinkTransport:
         if connection is not None:
             if connection.is_congested:
                 connection.add_to_backlog(frame)
-            connection.send(frame)
+            connection.send(frame, at_once=is_answer and not self._peer_requests)  # no other answer can join it
 
     def track_request(self, connection: LinkConnection, frame: Frame) -> int:
         """Record a request from the peer as unanswered, and return a local ID to use in its answer.
@@ -404,7 +406,7 @@ class LinkTransport:
         """
         local_id = next(self._local_ids)
         pair = frame.pair if frame.type in _DISK_IO_FRAMES else None
-        is_flush = frame.type is FrameType.FLUSH or (frame.type is FrameType.DISK_PROBE and frame.flags != 0)
+        is_flush = frame.type is _FLUSH or (frame.type is _DISK_PROBE and frame.flags != 0)
         self._peer_requests[local_id] = _PeerRequest(connection, frame.request, pair, is_flush, time.monotonic())
         return local_id
 
@@ -415,7 +417,7 @@ class LinkTransport:
     def on_answer_ready(self, request: int) -> None:
         """Stop the disk timeout of the peer's ``request``, because its answer now waits only for the link."""
         if pending := self._peer_requests.get(request):
-            self._peer_requests[request] = pending._replace(pair=None)
+            pending.pair = None
 
     def time_out_stalled(self, connection: LinkConnection, now: float) -> None:
         """Answer DISK_STALLED to peer requests whose disk I/O has timed out. Their eventual answers are dropped."""
@@ -562,7 +564,9 @@ class LinkTransport:
             self._connection, self.down_reason = None, reason
             self.probe.on_link_changed(is_up=False)
             log.warning("link to %s is down: %s", self._peer_name, reason)
-            self._disconnect_task = self._start_handler(self.on_disconnected(reason), connection)
+            self.handler_count += 1
+            self._disconnect_task = asyncio.create_task(self._run_handler(self.on_disconnected(reason), connection))
+            self._tasks.add(self._disconnect_task)
             self.scheduler.set_window(None)  # last, so that the pairs learn of the loss before waiting writes resume
         for pair in unanswered:
             if pair is not None:
@@ -574,34 +578,20 @@ class LinkTransport:
         log.log(level, "link to %s refused: %s", self._peer_name, reason)
         self.down_reason = reason
 
-    def spawn(
-        self, coroutine: Awaitable[None], connection: LinkConnection, payload_bytes: int, *, at_once: bool
+    def handle_frame(self, frame: Frame, connection: LinkConnection, *, at_once: bool) -> None:
+        """Run ``on_frame`` for a received frame: in a task or, with ``at_once``, eagerly."""
+        self.handler_count += 1
+        self.handler_bytes += (payload_bytes := len(frame.payload))
+        handler = self._run_handler(self.on_frame(frame), connection, payload_bytes)
+        if at_once:
+            eager.run(handler, self._tasks)
+        else:
+            self._tasks.add(asyncio.create_task(handler))
+
+    async def _run_handler(
+        self, coroutine: Awaitable[None], connection: LinkConnection, payload_bytes: int = 0
     ) -> None:
-        """Run the coroutine that handles a received frame. ``payload_bytes`` counts towards the handlers' memory limit.
-
-        With ``at_once``, the coroutine starts immediately and gets an asyncio Task only if it suspends.
-        """
-        run = self._run_handler(coroutine, connection)
-        if not at_once:
-            _ = self._track_handler(asyncio.create_task(run), payload_bytes)
-        elif (task := eager.start(run, _ignore_result)) is not None:
-            _ = self._track_handler(task, payload_bytes)
-
-    def _start_handler(self, coroutine: Awaitable[None], connection: LinkConnection) -> asyncio.Task[None]:
-        return self._track_handler(asyncio.create_task(self._run_handler(coroutine, connection)))
-
-    def _track_handler(self, task: asyncio.Task[None], payload_bytes: int = 0) -> asyncio.Task[None]:
-        self.tasks[task] = payload_bytes
-        self.handler_bytes += payload_bytes
-        task.add_done_callback(self._on_handler_done)
-        return task
-
-    def _on_handler_done(self, task: asyncio.Task[None]) -> None:
-        self.handler_bytes -= self.tasks.pop(task)
-        if self._connection is not None:
-            self._connection.maybe_resume_reading()
-
-    async def _run_handler(self, coroutine: Awaitable[None], connection: LinkConnection) -> None:
+        """Run a handler that the caller has added to :attr:`handler_count` and :attr:`handler_bytes`."""
         try:
             await coroutine
         except RemoteProtocolError as error:
@@ -613,6 +603,13 @@ class LinkTransport:
         except Exception:
             log.exception("frame from %s could not be handled: internal error; dropping the link", self._peer_name)
             connection.reject("internal error while handling a frame; see the log of the failing array")
+        finally:
+            self.handler_count -= 1
+            self.handler_bytes -= payload_bytes
+            if self._connection is not None and self._connection.is_paused:
+                self._connection.maybe_resume_reading()
+            if self._on_handlers_done is not None and not self.handler_count:
+                self._on_handlers_done.set()
 
 
 def _link_down_error() -> LinkDown:
@@ -627,20 +624,6 @@ def _release_and_notify(
 
 
 def _request_future(connection: LinkConnection, frame: Frame) -> "asyncio.Future[Frame]":
-    future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-    connection.send_request(frame, partial(_resolve_future, future))
+    future: EagerFuture[Frame] = EagerFuture()
+    connection.send_request(frame, future.complete, at_once=frame.type is _WRITES)
     return future
-
-
-def _resolve_future(future: "asyncio.Future[Frame]", reply: Frame | LinkDown) -> None:
-    if future.done():  # cancelled
-        return
-    if isinstance(reply, Frame):
-        future.set_result(reply)
-    else:
-        future.set_exception(reply)
-        future.exception()  # mark it as retrieved, because the caller may have failed before awaiting it
-
-
-def _ignore_result(result: None) -> None:
-    pass

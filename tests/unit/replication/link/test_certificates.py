@@ -2,14 +2,13 @@
 
 import datetime
 import ssl
-from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from target.replication.link import tls
-from target.replication.link.tls import LinkTls, SiteCertificate, certificate_mismatch, generate_certificate
+from target.replication.link.tls import LinkTls, SiteCertificate, TlsStream, generate_certificate
 
 
 def load(folder: Path, own: SiteCertificate, *trusted: SiteCertificate) -> LinkTls:
@@ -20,12 +19,11 @@ def load(folder: Path, own: SiteCertificate, *trusted: SiteCertificate) -> LinkT
     return LinkTls.from_files(*(str(folder / name) for name in texts))
 
 
-def shake_hands(dialer: LinkTls, listener: LinkTls) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = dialer.client_context.wrap_bio(down, up), listener.server_context.wrap_bio(up, down, server_side=True)
-    for end in ends * 3:
-        with suppress(ssl.SSLWantReadError):
-            end.do_handshake()
+def shake_hands(dialer: LinkTls, listener: LinkTls) -> tuple[TlsStream, TlsStream]:
+    ends = TlsStream(dialer, is_dialer=True), TlsStream(listener, is_dialer=False)
+    for sender, receiver in (ends, ends[::-1]) * 2:
+        sender.try_handshake()
+        receiver.receive_data(sender.encrypt())
     return ends
 
 
@@ -33,7 +31,7 @@ def test_old_and_new_certificate_are_both_accepted_while_pinned(tmp_path: Path) 
     listener, old, new = generate_certificate("b"), generate_certificate("a"), generate_certificate("a")
     for dialer in (old, new):
         client, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, old, new))
-        assert certificate_mismatch(client, "b") is None and certificate_mismatch(server, "a") is None
+        assert client.find_mismatch("b") is None and server.find_mismatch("a") is None
 
 
 def test_certificate_that_is_not_pinned_is_rejected(tmp_path: Path) -> None:
@@ -50,4 +48,4 @@ def test_certificate_from_a_clock_in_2012_is_valid(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(tls, "datetime", SimpleNamespace(datetime=clock, UTC=datetime.UTC))
     dialer = generate_certificate("a")
     _, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, dialer))
-    assert certificate_mismatch(server, "a") is None
+    assert server.find_mismatch("a") is None

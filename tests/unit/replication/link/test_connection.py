@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+import ssl
 import time
 from asyncio.trsock import TransportSocket
 from collections.abc import Iterable
@@ -378,3 +379,37 @@ def test_forwarded_write_on_a_stalled_disk_blocks_no_other_frame(kind: FrameType
             assert written == [data]
 
     run(main)
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_answer_whose_callback_stalls_keeps_its_payload_and_blocks_no_other_frame(
+    has_tls: bool, tmp_path: Path
+) -> None:
+    async def main(loop: HandoffLoop) -> None:
+        disk, data, written = Disk(), b"x" * MEBIBYTE, asyncio.Future[bytes]()
+
+        def write(reply: Frame | LinkDown) -> None:
+            call_blocking(loop, disk.write, "")
+            written.set_result(bytes(reply.payload) if isinstance(reply, Frame) else b"")
+
+        async with two_ends(certificates(tmp_path) if has_tls else None) as (a, _), asyncio.timeout(5):
+            a.transport.send_request(Frame(FrameType.READY, payload=data), write)
+            for length in (0, 100, MEBIBYTE):
+                payload = b"y" * length
+                assert (await a.transport.request(Frame(FrameType.READY, payload=payload))).payload == payload
+            disk.released.set()
+            assert await written == data
+
+    run(main)
+
+
+async def test_tls_close_notify_ends_the_connection(tmp_path: Path) -> None:
+    """OpenSSL ignores all later bytes, which would otherwise accumulate."""
+    async with two_ends(certificates(tmp_path)) as (a, b):
+        sender, receiver = a.connection._tls, b.connection
+        assert sender is not None
+        with pytest.raises(ssl.SSLWantReadError):
+            sender._session.unwrap()
+        a.stream.write(sender.encrypt())
+        await receiver.closed
+        assert receiver.close_reason.startswith("TLS:")

@@ -21,7 +21,7 @@ from storage_model.protocol.link_frames import HEADER_LENGTH, Answer, Frame, Fra
 from storage_model.volume import MediumFailure
 from target.replication.link import protocol
 from target.replication.link.interface import LinkDown
-from target.replication.link.protocol import LinkFailed, LinkOpened, LinkProtocol, RequestsDone
+from target.replication.link.protocol import LinkFailed, LinkOpened, LinkProtocol
 from target.replication.link.transport import LinkTransport
 
 ADVERTISED = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
@@ -180,7 +180,7 @@ def test_acknowledgements_are_batched_without_reordering() -> None:
     a.send(Frame(FrameType.FLUSH, request=7))
     a.acknowledge(4)
     assert b.receive_data(sent(a), 0) == [
-        RequestsDone((1, 2, 0xFFFFFFFF)),
+        *(Frame(FrameType.ANSWER, request=request) for request in (1, 2, 0xFFFFFFFF)),
         Frame(FrameType.FLUSH, request=7),
         Frame(FrameType.ANSWER, request=4),
     ]
