@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias, runtime_checkable
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
+Writes: TypeAlias = Sequence[tuple[int, Buffer]]
+"""A batch of writes: the byte offset and the data of each."""
 
 UNMAP_PIECE_BYTES = 16 << 20
 """Maximum length of one piece of a split unmap, and of all pieces that a logical unit has in flight.
@@ -135,30 +137,23 @@ class DirectVolume(Protocol):
         """
         ...
 
-    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        """Return True if :meth:`write_now` can write the data without blocking."""
-        ...
+    def write_now(self, writes: Writes) -> bool:
+        """Apply ``writes`` synchronously and in order, without FUA.
 
-    def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        """Write synchronously, without FUA. Call only directly after :meth:`can_write_now` has returned True."""
+        Return False if a write would block or has failed. Any part of the data may then have been written, and the
+        caller must repeat all writes with ``Volume.write``, which reports the error.
+        """
         ...
 
 
 @runtime_checkable
-class VectoredVolume(Protocol):
-    """A volume with synchronous scatter/gather I/O, which serves commands for adjacent blocks in one operation."""
+class VectoredVolume(DirectVolume, Protocol):
+    """A ``DirectVolume`` with synchronous scatter reads, which serve commands for adjacent blocks in one operation."""
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
         """Read consecutive bytes from ``offset_bytes`` into the buffers, in order.
 
         Returns False if the read would block or has failed. The buffer contents are then undefined.
-        """
-        ...
-
-    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """Write the buffers consecutively from ``offset_bytes``.
-
-        Returns False if the write would block or has failed. Part of the data may then have been written.
         """
         ...
 

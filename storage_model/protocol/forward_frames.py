@@ -16,6 +16,7 @@ FORWARDED: batch number (4), index of the first write in that batch (4), number 
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import starmap
 from typing import NamedTuple
 
 from storage_model.errors import RemoteProtocolError
@@ -195,7 +196,7 @@ class BatchPart(NamedTuple):
 
 def encode_extents(extents: Sequence[tuple[int, int]]) -> bytes:
     """Encode (byte offset, length) extents as the payload of a CONFIRM frame."""
-    return b"".join(_EXTENT.pack(*extent) for extent in extents)
+    return b"".join(starmap(_EXTENT.pack, extents))
 
 
 def decode_extents(payload: Buffer) -> list[tuple[int, int]]:
@@ -206,4 +207,4 @@ def decode_extents(payload: Buffer) -> list[tuple[int, int]]:
             f" extents of {_EXTENT.size} bytes each",
             0,
         )
-    return [(offset, length) for offset, length in _EXTENT.iter_unpack(payload)]
+    return list(_EXTENT.iter_unpack(payload))

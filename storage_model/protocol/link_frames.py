@@ -19,9 +19,10 @@ from typing import ClassVar, Self, TypeVar
 from storage_model import checksum
 from storage_model.errors import RemoteProtocolError
 from storage_model.formats import JsonText, Message, decode_json
-from storage_model.volume import Buffer
+from storage_model.volume import Buffer, Writes
 
 _HEADER = struct.Struct("!BBHIIQIII")
+_HEADER_AND_CRC = struct.Struct(_HEADER.format + "I")
 _HEADER_PREFIX = struct.Struct("!BBHI")
 _CRC_LENGTH = 4
 _EXTENT = struct.Struct("!QI")
@@ -449,7 +450,7 @@ class FrameStream:
                 if frame is None and self._large is None:
                     self._partial += view[position:]
                     self._needed_bytes = length
-                position = min(position + length, end)
+                position += length
             if frame is not None:
                 yield frame
 
@@ -481,7 +482,8 @@ class FrameStream:
         if large.is_complete:
             self._large = None
             large.frame.payload = large.payload.toreadonly()
-            self._check_crc(large.frame, large.crc == large.expected_crc)
+            if large.crc != large.expected_crc:
+                raise _damaged_payload(large.frame)
             yield large.frame
 
     def _continue_partial(self, view: memoryview, position: int) -> tuple[int, Frame | None]:
@@ -507,7 +509,20 @@ class FrameStream:
         """
         if len(view) - start < HEADER_LENGTH:
             return None, HEADER_LENGTH
-        frame, payload_length, crc = self._parse_header(bytes(view[start : start + HEADER_LENGTH]))
+        kind, flags, pair, request, epoch, offset, length, payload_length, crc, header_crc = (
+            _HEADER_AND_CRC.unpack_from(view, start)
+        )
+        if checksum.crc32c(view[start : start + _HEADER.size]) != header_crc:
+            raise RemoteProtocolError("not a remote-copy frame: header CRC32C does not match", 0)
+        if kind not in _TYPES:
+            raise RemoteProtocolError(f"frame of unknown type {kind}", 0)
+        if payload_length > self.max_payload_length:
+            raise RemoteProtocolError(
+                f"frame of {payload_length} bytes is too large: at most {self.max_payload_length} payload bytes are"
+                " allowed",
+                0,
+            )
+        frame = Frame(_TYPES[kind], pair, request, epoch, offset, length, flags)
         data_start = start + HEADER_LENGTH
         data_end = data_start + payload_length
         missing = data_end - len(view)
@@ -516,47 +531,32 @@ class FrameStream:
                 self._large = _LargeFrame(frame, payload_length, crc)
                 self._large.feed(view[data_start:])
         elif payload_length:
-            frame.payload = payload = bytes(view[data_start:data_end])
-            self._check_crc(frame, checksum.crc32c(payload) == crc)
+            frame.payload = payload = view[data_start:data_end].tobytes()
+            if checksum.crc32c(payload) != crc:
+                raise _damaged_payload(frame)
         return None if missing > 0 else frame, data_end - start
 
-    def _check_crc(self, frame: Frame, matches: bool) -> None:
-        if not matches:
-            raise RemoteProtocolError(f"{frame.type.name} frame: payload CRC32C does not match", 0)
 
-    def _parse_header(self, header: bytes) -> tuple[Frame, int, int]:
-        kind, flags, pair, request, epoch, offset, length, payload_length, payload_crc = _HEADER.unpack_from(header)
-        if checksum.crc32c(header[: _HEADER.size]).to_bytes(4, "big") != header[_HEADER.size :]:
-            raise RemoteProtocolError("not a remote-copy frame: header CRC32C does not match", 0)
-        frame_type = _TYPES.get(kind)
-        if frame_type is None:
-            raise RemoteProtocolError(f"frame of unknown type {kind}", 0)
-        if payload_length > self.max_payload_length:
-            raise RemoteProtocolError(
-                f"frame of {payload_length} bytes is too large: at most {self.max_payload_length} payload bytes are"
-                " allowed",
-                0,
-            )
-        return Frame(frame_type, pair, request, epoch, offset, length, flags), payload_length, payload_crc
+def _damaged_payload(frame: Frame) -> RemoteProtocolError:
+    return RemoteProtocolError(f"{frame.type.name} frame: payload CRC32C does not match", 0)
 
 
-def writes_frame(pair: int, epoch: int, writes: Sequence[tuple[int, Buffer]]) -> Frame:
-    """Build a WRITES frame from ``writes`` (byte offset, data); a WRITE frame for a single one."""
-    if len(writes) == 1:
-        ((offset, data),) = writes
-        return Frame(FrameType.WRITE, pair, 0, epoch, offset, len(data), 0, data)
-    table = [_EXTENT.pack(offset, len(data)) for offset, data in writes]
-    return Frame(FrameType.WRITES, pair, 0, epoch, 0, len(writes), 0, b"".join(table + [data for _, data in writes]))
+def encode_writes(writes: Writes) -> bytes:
+    """Return the payload of a WRITES frame."""
+    table: list[Buffer] = []
+    parts: list[Buffer] = []
+    for offset, data in writes:
+        table.append(_EXTENT.pack(offset, len(data)))
+        parts.append(data)
+    return b"".join(table + parts)
 
 
 def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:
     """Return (byte offset, data) of each write in a WRITES frame. Raises RemoteProtocolError."""
-    payload, start = memoryview(frame.payload), frame.write_count * _EXTENT.size
-    writes = []
-    if frame.write_count > MAX_WRITES_PER_FRAME:
-        raise RemoteProtocolError(
-            f"WRITES of {frame.write_count} extents, at most {MAX_WRITES_PER_FRAME} are allowed", 0
-        )
+    payload, count, writes = memoryview(frame.payload), frame.write_count, []
+    start = count * _EXTENT.size
+    if count > MAX_WRITES_PER_FRAME:
+        raise RemoteProtocolError(f"WRITES of {count} extents, at most {MAX_WRITES_PER_FRAME} are allowed", 0)
     if start <= len(payload):
         for offset, length in _EXTENT.iter_unpack(payload[:start]):
             writes.append((offset, payload[start : start + length]))

@@ -2,15 +2,17 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from struct import Struct
 from typing import Final, Protocol
 
 from storage_model.standards.iscsi_bhs import WRITE
-from storage_model.volume import Buffer
+from storage_model.volume import Buffer, Writes
 from target.iscsi.outstanding_commands import OutstandingCommand, OutstandingCommands
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _unpack_tags: Final = Struct(">16xI28x").iter_unpack
+_FIRST: Final = itemgetter(0)
 
 
 class BatchConnection(Protocol):
@@ -56,7 +58,7 @@ class CommandBatch:
         outstanding: OutstandingCommands,
         callbacks: BatchCallbacks,
         headers: bytes,
-        writes: Sequence[tuple[int, bytes]] = (),
+        writes: Writes = (),
         data_in_bytes: int = 0,
     ) -> None:
         self._connection = connection
@@ -65,7 +67,7 @@ class CommandBatch:
         self._headers = headers
         self._writes = writes
         self._data_in_bytes = data_in_bytes
-        self._tags = [tag for (tag,) in _unpack_tags(headers)]
+        self._tags = list(map(_FIRST, _unpack_tags(headers)))
         self._commands: list[OutstandingCommand] | None = None
         outstanding.add_batch(self._tags, data_in_bytes)
 

@@ -2,15 +2,15 @@
 
 A command is eligible if it is next in CmdSN order, has the SIMPLE attribute, carries all its data as immediate data,
 and passes the admission check of its logical unit. The first ineligible command and all later ones in the same receive
-take the general path. Each eligible command is executed in the first of these ways that the volume accepts:
+take the general path. The parser divides the others into runs of one kind and one logical unit. Each run is executed in
+the first of these ways that the volume accepts:
 
-1. At once. Contiguous commands are merged into one vectored operation, and all responses are sent together.
-2. Deferred, in one ``CommandBatch`` with the other commands of its kind, if it must wait for the disk or the peer.
+1. At once. Adjacent commands are merged into one operation, and all responses are sent together.
+2. Deferred, in one ``CommandBatch`` with the other runs of its kind, if it must wait for the disk or the peer.
 3. On the general path.
 """
 
 from collections.abc import Callable, Sequence
-from itertools import groupby
 from operator import itemgetter
 from struct import Struct
 from typing import Final, Protocol, TypeAlias
@@ -28,7 +28,7 @@ from storage_model.standards.iscsi_bhs import (
 from storage_model.standards.iscsi_codes import BHS_LENGTH, RESERVED_TAG, Opcode
 from storage_model.standards.scsi_cdb import FUA, OperationCode
 from storage_model.standards.scsi_task import TaskAttribute
-from storage_model.volume import Buffer
+from storage_model.volume import Buffer, Writes
 from target.iscsi.command_batch import CommandBatch
 from target.iscsi.outgoing import SendQueue
 from target.iscsi.outstanding_commands import MIN_ZERO_COPY_BYTES, OutstandingCommands, decode_lun
@@ -42,10 +42,8 @@ _CDB_OFFSET: Final = 32
 _COMMAND: Final = int(Opcode.SCSI_COMMAND)
 _SN_MASK: Final = 0xFFFFFFFF
 _pack_data_in, _pack_response = GOOD_DATA_IN_BHS.pack_into, GOOD_RESPONSE_BHS.pack_into
-_pack_sequence_numbers: Final = Struct(">3I").pack_into  # StatSN, ExpCmdSN and MaxCmdSN
-_STAT_SN_OFFSET: Final = 24
 
-# The kind of an operation is the flags byte that its commands must have. Plain ints, because enums are slow.
+# The kind of a run is the flags byte that its commands must have. Plain ints, because enums are slow.
 _FLUSH: Final = FINAL | int(TaskAttribute.SIMPLE)
 _READ: Final = _FLUSH | READ
 _WRITE: Final = _FLUSH | WRITE
@@ -61,22 +59,23 @@ _KINDS_16: Final = {
     int(OperationCode.SYNCHRONIZE_CACHE_16): _FLUSH,
 }
 
-_MAX_DEFERRED_WRITE_BYTES: Final = 64 << 10
+_MAX_DEFERRED_WRITE_BYTES: Final = 128 << 10
 """The size of a batch of deferred writes, so that the peer applies one batch while this array prepares the next."""
+_MAX_MERGED_WRITE_BYTES: Final = 16 << 10
+"""The largest write that is merged with the one before it. Copying a larger one costs more than a system call."""
 
-_Cursor: TypeAlias = tuple[int, int, int]
-"""A position in a receive: (offset in the received bytes, offset in the response buffer, number of commands before)."""
-_Operation: TypeAlias = tuple[FastPathUnit, int, int, list[memoryview], _Cursor]
-"""One volume operation: (unit, kind, byte offset, data buffer of each command, cursor of its first command)."""
-_UNIT_AND_KIND: Final = itemgetter(0, 1)
+_Command: TypeAlias = tuple[int, int, int, int]
+"""A parsed command: (offset of its BHS in the received bytes, ITT, byte offset in the volume, length in bytes)."""
+_Run: TypeAlias = tuple[FastPathUnit, int, list[_Command]]
+"""Consecutive commands: (their unit, their kind, the commands)."""
+_LENGTH: Final = itemgetter(3)
+_EXTENT: Final = itemgetter(2, 3)
 
 
 class NewBatch(Protocol):
     """The constructor of ``CommandBatch``, bound to one connection."""
 
-    def __call__(
-        self, headers: bytes, writes: Sequence[tuple[int, bytes]] = (), data_in_bytes: int = 0
-    ) -> CommandBatch: ...
+    def __call__(self, headers: bytes, writes: Writes = (), data_in_bytes: int = 0) -> CommandBatch: ...
 
 
 class FastPathProvider(Protocol):
@@ -90,8 +89,7 @@ class FastPathProvider(Protocol):
 class FastPath:
     """The fast path of one connection. :class:`DigestFastPath` wraps it if digests were negotiated.
 
-    Responses, including read data, are built in ``response_buffer``. They are built while parsing, on the assumption
-    that every command completes at once. Those of deferred commands are cut out afterwards.
+    The responses of the commands that complete at once, including read data, are built in ``response_buffer``.
     """
 
     def __init__(
@@ -109,9 +107,10 @@ class FastPath:
         self._max_read_bytes = min(max_read_bytes, MIN_ZERO_COPY_BYTES - 1)  # longer reads are sent zero-copy
         self._response_buffer = response_buffer
         self._new_batch = new_batch
-        self._operations: list[_Operation] = []
-        self._deferred: list[_Operation] = []
-        self._writing: _Operation | None = None  # the latest write operation, which may be blocked on the disk
+        self._response_end = 0
+        self._credit = 0  # MaxCmdSN minus StatSN; each response advances both
+        self._deferred: dict[tuple[FastPathUnit, int], list[_Command]] = {}  # by unit and kind
+        self._writing: list[_Command] | None = None  # the writes in progress, which may be blocked on the disk
         self.on_written: Callable[[bool], None] | None = None
         """A callback for the end of the stalled write that :meth:`detach` left behind. Gets True on success."""
         self.command_count = 0
@@ -130,35 +129,36 @@ class FastPath:
         general path. If :meth:`detach` is called during a stalled write, all bytes count as consumed and no responses
         are returned.
         """
-        self._operations, end = self._parse_eligible(received)
-        deferred = self._deferred = []
-        counted: list[_Operation] = []
-        for operation in self._operations:
-            unit, kind, start, parts, _ = operation
-            if kind == _READ:
-                done = unit.volume.readv_now(start, parts)
+        outgoing, window = self._outgoing, self._outgoing.window
+        max_cmd_sn = window.max_cmd_sn
+        runs, consumed = self._parse_eligible(received, max_cmd_sn)
+        self._response_end, self._credit = 0, max_cmd_sn - outgoing.stat_sn
+        for unit, kind, commands in runs:
+            window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK
+            waiting = commands
+            if kind == _READ and unit.can_read_now:
+                waiting = self._read_now(received, unit, commands)
             elif kind == _WRITE:
-                self._writing = operation
-                done = unit.volume.writev_now(start, parts)
+                self._writing = commands
+                is_written = unit.volume.write_now(_list_writes(received, commands))
+                self._writing = None
                 if self.on_written is not None:
-                    self.on_written(done)
+                    self.on_written(is_written)
                     return len(received), ()
-            else:
-                done = False
-            if not done:
-                deferred.append(operation)
-            elif unit.io_stats is not None:
-                counted.append(operation)
-        if counted:
-            _record_statistics(counted, now)
-        responses = self._commit(received, end)
-        self._operations, self.command_count = [], end[2]
-        return end[0], responses
+                if is_written:
+                    self._respond_to_writes(commands)
+                    waiting = []
+            if unit.io_stats is not None and (count := len(commands) - len(waiting)):
+                length = sum(map(_LENGTH, commands)) - sum(map(_LENGTH, waiting))
+                unit.io_stats.add(count, length, kind != _READ, now)
+            if waiting:
+                self._deferred.setdefault((unit, kind), []).extend(waiting)
+        return consumed, self._finish(received)
 
     @property
     def is_running(self) -> bool:
-        """Whether :meth:`process` is executing volume operations right now."""
-        return bool(self._operations)
+        """Whether :meth:`process` is writing to a volume right now."""
+        return self._writing is not None
 
     def detach(self, received: memoryview) -> tuple[Sequence[Buffer], CommandBatch, int]:
         """Abandon a receive whose write is stalled on the disk, so that the connection can continue.
@@ -167,117 +167,101 @@ class FastPath:
         ``received`` at which unprocessed data begins. The caller must set :attr:`on_written` and open a new fast path.
         """
         assert self._writing is not None
-        *_, parts, begin = self._writing
-        responses = self._commit(received, begin)
-        window, headers = self._outgoing.window, list[memoryview]()
-        end = _append_write_headers(headers, received, begin[0], parts)
-        window.exp_cmd_sn = (window.exp_cmd_sn + len(parts)) & _SN_MASK
-        return responses, self._new_batch(b"".join(headers)), end
+        position, _, _, length = self._writing[-1]
+        stalled = self._new_batch(_join_headers(received, self._writing))
+        return self._finish(received), stalled, position + BHS_LENGTH + length
 
-    def _commit(self, received: memoryview, end: _Cursor) -> Sequence[Buffer]:
-        """Account for the commands before ``end``, submit the deferred ones, and return the responses of the others."""
-        outgoing, (_, out_end, count) = self._outgoing, end
-        outgoing.window.exp_cmd_sn = (outgoing.window.exp_cmd_sn + count) & _SN_MASK
-        if self._deferred:
-            self._submit_deferred(received)
-            return self._cut_out_deferred(out_end) if len(self._deferred) < len(self._operations) else ()
-        outgoing.stat_sn = (outgoing.stat_sn + count) & _SN_MASK
-        return (self._response_buffer[:out_end],) if out_end else ()
+    def _read_now(self, received: memoryview, unit: FastPathUnit, commands: list[_Command]) -> list[_Command]:
+        """Read into the response buffer, with one operation for adjacent commands. Return those that must wait."""
+        buffer, end, stat_sn, credit = self._response_buffer, self._response_end, self._outgoing.stat_sn, self._credit
+        exp_cmd_sn, lun = self._outgoing.window.exp_cmd_sn, bytes(received[commands[0][0] + 8 : commands[0][0] + 16])
+        places: list[memoryview] = []
+        waiting: list[_Command] = []
+        first, first_end, count, readv_now = 0, end, len(commands), unit.volume.readv_now
+        for following, (_, itt, offset, length) in enumerate(commands, 1):
+            _pack_data_in(
+                buffer, end, GOOD_DATA_IN, length, lun, itt, RESERVED_TAG,
+                stat_sn & _SN_MASK, exp_cmd_sn, (stat_sn + credit + 1) & _SN_MASK,
+            )  # fmt: skip
+            places.append(buffer[end + BHS_LENGTH : (end := end + BHS_LENGTH + length)])
+            stat_sn += 1
+            if following == count or commands[following][2] != offset + length:
+                if not readv_now(commands[first][2], places):
+                    waiting += commands[first:following]
+                    end, stat_sn = first_end, stat_sn - len(places)
+                first, first_end, places = following, end, []
+        self._response_end, self._outgoing.stat_sn = end, stat_sn & _SN_MASK
+        return waiting
 
-    def _submit_deferred(self, received: memoryview) -> None:
-        """Submit the deferred commands in one batch for each unit and kind. Writes may need several batches."""
-        groups: dict[tuple[FastPathUnit, int], list[_Operation]] = {}
-        for operation in self._deferred:
-            groups.setdefault(_UNIT_AND_KIND(operation), []).append(operation)
-        for (unit, kind), operations in groups.items():
+    def _respond_to_writes(self, commands: list[_Command]) -> None:
+        buffer, end, stat_sn, credit = self._response_buffer, self._response_end, self._outgoing.stat_sn, self._credit
+        exp_cmd_sn = self._outgoing.window.exp_cmd_sn
+        for _, itt, _, _ in commands:
+            _pack_response(buffer, end, GOOD_RESPONSE, itt, stat_sn, exp_cmd_sn, (stat_sn + credit + 1) & _SN_MASK)
+            end, stat_sn = end + BHS_LENGTH, (stat_sn + 1) & _SN_MASK
+        self._response_end, self._outgoing.stat_sn = end, stat_sn
+
+    def _finish(self, received: memoryview) -> Sequence[Buffer]:
+        """Submit the deferred commands, in one batch for each unit and kind. Return the responses of the others."""
+        deferred, self._deferred = self._deferred, {}
+        for (unit, kind), commands in deferred.items():
             if kind & WRITE:
-                self._submit_writes(received, unit, operations, fua=kind == _FUA_WRITE)
+                self._submit_writes(received, unit, commands, fua=kind == _FUA_WRITE)
                 continue
-            headers = b"".join([received[at : at + BHS_LENGTH * len(parts)] for *_, parts, (at, _, _) in operations])
-            if kind == _READ:
-                extents = _list_extents(operations)
-                batch = self._new_batch(headers, data_in_bytes=sum([length for _, length in extents]))
-                is_started = unit.submit_reads(batch, extents)
-            else:
-                is_started = unit.submit_flush(batch := self._new_batch(headers))
-            if not is_started:
+            batch = self._new_batch(_join_headers(received, commands), (), sum(map(_LENGTH, commands)))
+            if not (
+                unit.submit_reads(batch, list(map(_EXTENT, commands))) if kind == _READ else unit.submit_flush(batch)
+            ):
                 batch.requeue()
+        return (self._response_buffer[: self._response_end],) if self._response_end else ()
 
-    def _submit_writes(
-        self, received: memoryview, unit: FastPathUnit, operations: list[_Operation], *, fua: bool
-    ) -> None:
-        """Copy writes out of the receive buffer, which will be reused, and submit them in batches of a limited size."""
-
-        def submit() -> None:
-            batch = self._new_batch(b"".join(headers), writes)
+    def _submit_writes(self, received: memoryview, unit: FastPathUnit, commands: list[_Command], *, fua: bool) -> None:
+        """Submit writes in batches of a limited size, with a copy of their data, because ``received`` is reused."""
+        step = max(1, _MAX_DEFERRED_WRITE_BYTES * len(commands) // sum(map(_LENGTH, commands)))
+        for first in range(0, len(commands), step):
+            part = commands[first : first + step]
+            writes = _list_writes(received, part, should_copy=True)
+            batch = self._new_batch(_join_headers(received, part), writes)
             if not unit.submit_writes(batch, writes, fua=fua):
                 batch.requeue()
 
-        headers, writes, batch_bytes = list[memoryview](), list[tuple[int, bytes]](), 0
-        for _, _, offset, parts, (in_pos, _, _) in operations:
-            data = b"".join(parts)
-            batch_bytes += len(data)
-            if writes and batch_bytes > _MAX_DEFERRED_WRITE_BYTES:
-                submit()
-                headers, writes, batch_bytes = [], [], len(data)
-            writes.append((offset, data))
-            _append_write_headers(headers, received, in_pos, parts)
-        submit()
-
-    def _cut_out_deferred(self, out_end: int) -> list[Buffer]:
-        """Return the responses before ``out_end`` without those of deferred commands, and renumber them."""
-        outgoing, buffer = self._outgoing, self._response_buffer
-        window_numbers = outgoing.window.exp_cmd_sn, outgoing.window.max_cmd_sn
-        gaps = [(cursor[1], _count_response_bytes(kind, parts)) for _, kind, _, parts, cursor in self._deferred]
-        responses: list[Buffer] = []
-        position = 0
-        for gap_start, gap_bytes in [*gaps, (out_end, 0)]:
-            if position < gap_start:
-                responses.append(buffer[position:gap_start])
-            while position < gap_start:
-                _pack_sequence_numbers(buffer, position + _STAT_SN_OFFSET, outgoing.take_stat_sn(), *window_numbers)
-                position += BHS_LENGTH + int.from_bytes(buffer[position + 5 : position + 8])
-            position += gap_bytes
-        return responses
-
-    def _parse_eligible(self, received: memoryview) -> tuple[list[_Operation], _Cursor]:
-        """Parse eligible commands and build their responses. Return the volume operations and the cursor after them."""
-        responses, stat_sn, exp_cmd_sn = self._response_buffer, self._outgoing.stat_sn, self._outgoing.window.exp_cmd_sn
-        credit = (self._outgoing.window.max_cmd_sn - exp_cmd_sn) & _SN_MASK
-        in_pos = out_pos = count = last_kind = next_offset = self.partial_pdu_bytes = 0
-        in_end, out_end, outstanding = len(received), len(responses), self._outstanding
-        last_lun, unit, used_tags = b"", None, outstanding.copy_tags()
-        parts, operations = list[memoryview](), list[_Operation]()
-        while in_end - in_pos >= BHS_LENGTH:
-            if kind := _KINDS_10.get(received[in_pos + _CDB_OFFSET]):
-                opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, group, blocks, control = (
-                    _unpack_command_10(received, in_pos)
-                )
-            elif kind := _KINDS_16.get(received[in_pos + _CDB_OFFSET]):
+    def _parse_eligible(self, received: memoryview, max_cmd_sn: int) -> tuple[list[_Run], int]:
+        """Parse the eligible commands at the start of ``received``. Return their runs and their length in bytes."""
+        outstanding, exp_cmd_sn = self._outstanding, self._outgoing.window.exp_cmd_sn
+        credit = (max_cmd_sn - exp_cmd_sn) & _SN_MASK
+        position = count = last_kind = self.partial_pdu_bytes = 0
+        end, space, used_tags = len(received), len(self._response_buffer), outstanding.copy_tags()
+        last_lun, unit = b"", None
+        units: dict[bytes, FastPathUnit | None] = {}
+        runs: list[_Run] = []
+        commands: list[_Command] = []
+        while end - position >= BHS_LENGTH:
+            if kind := _KINDS_16.get(received[position + _CDB_OFFSET]):
                 opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, blocks, group, control = (
-                    _unpack_command_16(received, in_pos)
+                    _unpack_command_16(received, position)
+                )
+            elif kind := _KINDS_10.get(received[position + _CDB_OFFSET]):
+                opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, group, blocks, control = (
+                    _unpack_command_10(received, position)
                 )
             else:
                 break
             if lun != last_lun:
-                last_lun, unit, last_kind = lun, self._units.fast_path_unit(outstanding.nexus, decode_lun(lun)), 0
+                if lun not in units:
+                    units[lun] = self._units.fast_path_unit(outstanding.nexus, decode_lun(lun))
+                last_lun, unit, last_kind = lun, units[lun], 0
             if unit is None or opcode != _COMMAND or flags != kind or group or control or itt in used_tags:
                 break
-            if cmd_sn != exp_cmd_sn or count > credit or lba + (blocks or 1) > unit.block_count:
+            if cmd_sn != (exp_cmd_sn + count) & _SN_MASK or count > credit or lba + (blocks or 1) > unit.block_count:
                 break
-            length, offset, data_pos = blocks * unit.block_length, lba * unit.block_length, in_pos + BHS_LENGTH
-            cursor, exp_cmd_sn = (in_pos, out_pos, count), (exp_cmd_sn + 1) & _SN_MASK
-            max_cmd_sn = (exp_cmd_sn + credit) & _SN_MASK
+            length = blocks * unit.block_length
             if kind == _READ:
-                response_end = out_pos + BHS_LENGTH + length
-                if lengths or options or not 0 < expected == length <= self._max_read_bytes or response_end > out_end:
+                space -= BHS_LENGTH + length
+                if lengths or options or not 0 < expected == length <= self._max_read_bytes or space < 0:
                     break
-                _pack_data_in(
-                    responses, out_pos, GOOD_DATA_IN, length, lun, itt, RESERVED_TAG, stat_sn, exp_cmd_sn, max_cmd_sn
-                )
-                part, in_pos, out_pos = responses[out_pos + BHS_LENGTH : response_end], data_pos, response_end
             else:
-                if not unit.is_writable or lengths != expected or out_pos + BHS_LENGTH > out_end:
+                space -= BHS_LENGTH
+                if not unit.is_writable or lengths != expected or space < 0:
                     break
                 if kind == _FLUSH:
                     if expected or options:
@@ -286,46 +270,39 @@ class FastPath:
                     break
                 elif options or unit.is_write_through:
                     kind = _FUA_WRITE
-                if (pdu_end := data_pos + expected) > in_end:
-                    self.partial_pdu_bytes = BHS_LENGTH + expected
+                if position + BHS_LENGTH + lengths > end:
+                    self.partial_pdu_bytes = BHS_LENGTH + lengths
                     break
-                _pack_response(responses, out_pos, GOOD_RESPONSE, itt, stat_sn, exp_cmd_sn, max_cmd_sn)
-                part, in_pos, out_pos = received[data_pos:pdu_end], pdu_end, out_pos + BHS_LENGTH
-            if offset != next_offset or kind != last_kind:
-                last_kind, parts = kind, []
-                operations.append((unit, kind, offset, parts, cursor))
-            parts.append(part)
+            if kind != last_kind:
+                last_kind, commands = kind, []
+                runs.append((unit, kind, commands))
+            commands.append((position, itt, lba * unit.block_length, expected))
             used_tags.add(itt)
-            next_offset, stat_sn, count = offset + length, (stat_sn + 1) & _SN_MASK, count + 1
+            position, count = position + BHS_LENGTH + lengths, count + 1
         else:
-            self.partial_pdu_bytes = BHS_LENGTH if in_pos < in_end else 0
-        return operations, (in_pos, out_pos, count)
+            self.partial_pdu_bytes = BHS_LENGTH if position < end else 0
+        self.command_count = count
+        return runs, position
 
 
-def _record_statistics(operations: list[_Operation], started_at: float) -> None:
-    """Add the operations to their units' I/O statistics. Each command is charged the latency of the whole batch."""
-    for (unit, kind), same_kind in groupby(operations, _UNIT_AND_KIND):
-        parts = [part for operation in same_kind for part in operation[3]]
-        unit.io_stats.add(len(parts), sum(map(len, parts)), kind != _READ, started_at)
+def _join_headers(received: memoryview, commands: list[_Command]) -> bytes:
+    return b"".join([received[position : position + BHS_LENGTH] for position, _, _, _ in commands])
 
 
-def _append_write_headers(headers: list[memoryview], received: memoryview, in_pos: int, parts: list[memoryview]) -> int:
-    """Append the BHS of each consecutive WRITE at ``in_pos`` whose data is in ``parts``. Return the end of the last."""
-    for part in parts:
-        headers.append(received[in_pos : in_pos + BHS_LENGTH])
-        in_pos += BHS_LENGTH + len(part)
-    return in_pos
-
-
-def _list_extents(operations: list[_Operation]) -> list[tuple[int, int]]:
-    """Return the byte offset and length of each command of ``operations``."""
-    extents = []
-    for _, _, offset, parts, _ in operations:
-        for part in parts:
-            extents.append((offset, len(part)))
-            offset += len(part)
-    return extents
-
-
-def _count_response_bytes(kind: int, parts: list[memoryview]) -> int:
-    return BHS_LENGTH * len(parts) + (sum(map(len, parts)) if kind == _READ else 0)
+def _list_writes(received: memoryview, commands: list[_Command], *, should_copy: bool = False) -> Writes:
+    """Return the offset and data of the WRITE ``commands``. Small adjacent ones become one write."""
+    writes: list[tuple[int, Buffer]] = []
+    merged: list[Buffer] = []  # the data to append to the last write
+    next_offset = -1
+    for position, _, offset, length in commands:
+        data = received[position + BHS_LENGTH : position + BHS_LENGTH + length]
+        if offset == next_offset and length <= _MAX_MERGED_WRITE_BYTES:
+            merged.append(data)
+        else:
+            if merged:
+                writes[-1], merged = (writes[-1][0], b"".join([writes[-1][1], *merged])), []
+            writes.append((offset, data.tobytes() if should_copy else data))
+        next_offset = offset + length
+    if merged:
+        writes[-1] = writes[-1][0], b"".join([writes[-1][1], *merged])
+    return writes

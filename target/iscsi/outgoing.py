@@ -1,6 +1,6 @@
 """The send queue of one connection, which also assigns StatSN and adds digests."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from storage_model.standards.iscsi_stream import PADS, EncodablePdu, RawPdu, crc32c, encode_pdu
@@ -50,6 +50,15 @@ class SendQueue:
             elif len(data) & 3:
                 self._buffers.append(PADS[len(data) & 3])
         self.queued_bytes += len(bhs) + len(data)
+
+    def send_many(self, buffers: Sequence[Buffer], *, has_data: bool) -> None:
+        """Queue PDUs like :meth:`send_raw`. With ``has_data``, each BHS is followed by a segment of whole blocks."""
+        if self.header_digest or self.data_digest:
+            for index in range(0, len(buffers), 1 + has_data):
+                self.send_raw(bytes(buffers[index]), buffers[index + 1] if has_data else b"")
+        else:
+            self._buffers += buffers if has_data else (b"".join(buffers),)
+            self.queued_bytes += sum(map(len, buffers))
 
     @contextmanager
     def falsifying(self, digest: str) -> Iterator[None]:

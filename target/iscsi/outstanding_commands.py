@@ -241,7 +241,8 @@ class OutstandingCommands:
         """Count the commands of a ``CommandBatch`` as outstanding and running, and reserve space for their Data-In."""
         self._batched_tags.update(tags)
         self._outgoing.window.active += len(tags)
-        self._reserve_data_in(data_in_bytes)
+        if data_in_bytes:
+            self._reserve_data_in(data_in_bytes)
 
     def split_batch(self, tags: Sequence[int], headers: bytes) -> list[OutstandingCommand]:
         """Create and return a running command for each tag of a batch, so that each can get its own status.
@@ -269,28 +270,28 @@ class OutstandingCommands:
         """Free the tags, window slots and buffer space of a batch that was not split."""
         self._batched_tags.difference_update(tags)
         self._outgoing.window.active -= len(tags)
-        self._reserve_data_in(-data_in_bytes)
+        if data_in_bytes:
+            self._reserve_data_in(-data_in_bytes)
 
     def send_batch_responses(self, tags: Sequence[int], lun_field: bytes, data_in: Sequence[Buffer] | None) -> None:
         """Send GOOD status for each of ``tags``. For reads, ``data_in`` has the data of each, which fits one PDU."""
         outgoing = self._outgoing
-        exp_cmd_sn, max_cmd_sn, take_stat_sn = (
-            outgoing.window.exp_cmd_sn,
-            outgoing.window.max_cmd_sn,
-            outgoing.take_stat_sn,
-        )
-        if data_in is None:
-            headers = [
-                GOOD_RESPONSE_BHS.pack(GOOD_RESPONSE, tag, take_stat_sn(), exp_cmd_sn, max_cmd_sn) for tag in tags
-            ]
-            for header in headers if outgoing.header_digest else (b"".join(headers),):
-                outgoing.send_raw(header)
-            return
-        for tag, data in zip(tags, data_in, strict=True):
-            header = GOOD_DATA_IN_BHS.pack(
-                GOOD_DATA_IN, len(data), lun_field, tag, RESERVED_TAG, take_stat_sn(), exp_cmd_sn, max_cmd_sn
-            )
-            outgoing.send_raw(header, data)
+        pdus: list[Buffer] = []
+        exp_cmd_sn, max_cmd_sn, stat_sn = outgoing.window.exp_cmd_sn, outgoing.window.max_cmd_sn, outgoing.stat_sn
+        for index, tag in enumerate(tags):
+            if data_in is None:
+                pdus.append(GOOD_RESPONSE_BHS.pack(GOOD_RESPONSE, tag, stat_sn, exp_cmd_sn, max_cmd_sn))
+            else:
+                data = data_in[index]
+                pdus += (
+                    GOOD_DATA_IN_BHS.pack(
+                        GOOD_DATA_IN, len(data), lun_field, tag, RESERVED_TAG, stat_sn, exp_cmd_sn, max_cmd_sn
+                    ),
+                    data,
+                )
+            stat_sn = (stat_sn + 1) & 0xFFFFFFFF
+        outgoing.stat_sn = stat_sn
+        outgoing.send_many(pdus, has_data=data_in is not None)
 
     def _reserve_data_in(self, length_bytes: int) -> None:
         self._data_in_reserved += length_bytes

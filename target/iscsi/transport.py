@@ -48,8 +48,8 @@ PING_TIMEOUT_SECONDS = 2.0
 BUFFER_BYTES: Final = BHS_LENGTH + (256 << 10)
 """The size of a receive buffer: one BHS and 256 KiB of immediate data. Digests reduce the data that fits."""
 _MAX_SHORT_PDU_BYTES: Final = 8 << 10
-_RECEIVE_BYTES: Final = 128 << 10
-"""The default receive size. For long writes it is rounded down to whole PDUs, but to at least one."""
+_RECEIVE_BYTES: Final = 32 * (BHS_LENGTH + 4096) + (4 << 10)
+"""The default receive size, for 32 writes of 4 KiB. For long writes it is rounded down to whole PDUs, at least one."""
 _MAX_SPARE_BUFFERS: Final = 4
 
 log = logging.getLogger("pairvol.iscsi")
@@ -336,8 +336,10 @@ class PortalConnection(asyncio.BufferedProtocol):
                     self._buffer.save_partial(received[done:], fast_path.partial_pdu_bytes)
                 if connection.has_backlog:  # the volume has refused some of the commands
                     self._pump(connection.next_events())
-                is_single = fast_path is not None and fast_path.command_count == 1 and done == len(received)
-                return not is_single or done > _LARGE_COMMAND_BYTES
+                if fast_path is None or done < len(received) or done > fast_path.command_count * _LARGE_COMMAND_BYTES:
+                    return True
+                # While small commands wait for a disk or the peer, letting more accumulate makes the next batch larger.
+                return fast_path.command_count > 1 and connection.is_idle
         while not events and (segment := connection.segment_buffer()) is not None:
             nbytes = self._receive_into(segment)  # most of a long segment has usually arrived already
             if not nbytes:
@@ -389,7 +391,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         batch.complete_each([None if done else _RETRY_OUTCOME] * len(batch))
 
     def _open_fast_path(self, connection: Connection) -> None:
-        callbacks = BatchCallbacks(self._schedule_resume, self._on_command_done, self._pump)
+        callbacks = BatchCallbacks(self._on_batch_done, self._on_command_done, self._pump)
         connection.open_fast_path(self._portal.scsi_target, self._portal.response_buffer, callbacks)
 
     def _receive_more(self, connection: Connection) -> None:
@@ -687,6 +689,14 @@ class PortalConnection(asyncio.BufferedProtocol):
         assert self._connection is not None
         self._connection.complete(command, outcome)
         self._schedule_resume()
+
+    def _on_batch_done(self) -> None:
+        connection = self._connection
+        assert connection is not None
+        if self._is_pumping or connection.has_backlog or self._is_resume_scheduled:
+            self._schedule_resume()
+        elif buffers := connection.data_to_send():  # a pump would find no command to start
+            self._write(buffers)
 
     def _schedule_resume(self) -> None:
         assert self._connection is not None

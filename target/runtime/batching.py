@@ -1,9 +1,13 @@
 """Batching of concurrent calls, so that they share one request, commit or flush (group commit). [C]"""
 
-from asyncio import Future, Task, create_task, wait
-from collections.abc import Awaitable, Callable, Sequence
+from asyncio import Future, create_task
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
+
+from target.runtime import eager
+from target.runtime.background_tasks import RunningTasks
+from target.runtime.eager import EagerFuture
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -15,60 +19,69 @@ class Batcher(Generic[Item, Result]):
     Items that are submitted in one event-loop iteration, or while no further batch may start, form one batch. An item
     never joins a batch that has started. ``execute`` returns one result per item; if it raises an exception, every
     caller of that batch gets it.
+
+    ``is_urgent`` selects the items that are executed eagerly (``eager.run``). Such an item does not wait for the end of
+    the iteration if no batch is running and the last one had a single item, because nothing is likely to join it.
     """
 
     def __init__(
-        self, execute: Callable[[Sequence[Item]], Awaitable[Sequence[Result]]], limit: int, concurrency: int = 1
+        self,
+        execute: Callable[[Sequence[Item]], Coroutine[Any, Any, Sequence[Result]]],
+        limit: int,
+        concurrency: int = 1,
+        is_urgent: Callable[[Item], bool] = lambda item: False,
     ) -> None:
         self._execute = execute
         self._limit = limit
         self._concurrency = concurrency
-        self._queue: list[tuple[Item, Future[Result]]] = []  # one entry per caller whose batch has not started
-        self._tasks: list[Task[None]] = []
+        self._is_urgent = is_urgent
+        self._items: list[Item] = []  # those whose batch has not started
+        self._waiting: list[EagerFuture[Result]] = []  # their results
+        self._running: list[list[EagerFuture[Result]]] = []  # the results of each batch; empty while it collects items
+        self._was_alone = False
+        self._tasks = RunningTasks()
 
     def submit(self, item: Item) -> "Future[Result]":
         """Return a future of the result for ``item``. The item is executed even if that future is cancelled."""
-        result: Future[Result] = Future()
-        self._tasks = tasks = [task for task in self._tasks if not task.done()]
-        if not tasks or (not self._queue and len(tasks) < self._concurrency):
-            tasks.append(create_task(self._run()))
-        self._queue.append((item, result))
+        result: EagerFuture[Result] = EagerFuture()
+        self._items.append(item)
+        self._waiting.append(result)
+        if len(self._items) == 1 and len(self._running) < self._concurrency:
+            self._start(at_once=self._was_alone and not self._running and self._is_urgent(item))
         return result
 
     async def stop(self) -> None:
         """Cancel the batches in flight and all waiting callers."""
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await wait(self._tasks)
-        for _, result in self._queue:
-            result.cancel()
-        self._queue.clear()
+        await self._tasks.stop()
+        for results in (*self._running, self._waiting):
+            for result in results:
+                result.cancel()
+        self._items, self._waiting, self._running = [], [], []
 
-    async def _run(self) -> None:
-        while batch := self._queue[: self._limit]:
-            del self._queue[: len(batch)]
-            try:
-                values = await self._execute([item for item, _ in batch])
-                for (_, result), value in zip(batch, values, strict=True):
-                    if not result.done():
-                        result.set_result(value)
-            except Exception as error:
-                for _, result in batch:
-                    if not result.done():
-                        result.set_exception(error)
-            except BaseException:
-                for _, result in batch:
-                    result.cancel()
-                raise
+    def _start(self, *, at_once: bool) -> None:
+        results: list[EagerFuture[Result]] = []
+        self._running.append(results)
+        if at_once:
+            eager.run(self._take(results), self._tasks, partial(self._finish, results))
+        else:
+            self._tasks.add(create_task(self._run_in_task(results)))
 
+    def _take(self, results: list[EagerFuture[Result]]) -> Coroutine[Any, Any, Sequence[Result]]:
+        """Move the futures of the next batch to ``results``, and return the coroutine that executes it."""
+        items, self._items = self._items[: self._limit], self._items[self._limit :]
+        results += self._waiting[: self._limit]
+        del self._waiting[: self._limit]
+        self._was_alone = len(items) == 1
+        return self._execute(items)
 
-def call_when_done(future: "Future[Result]", done: Callable[[Result | Exception], None]) -> None:
-    """Call ``done`` with the result or exception of ``future``, outside any task, unless the future is cancelled."""
-    future.add_done_callback(partial(_deliver, done))
+    async def _run_in_task(self, results: list[EagerFuture[Result]]) -> None:
+        await eager.report(self._take(results), partial(self._finish, results))
 
-
-def _deliver(done: Callable[[Result | Exception], None], future: "Future[Result]") -> None:
-    if not future.cancelled():
-        error = future.exception()
-        done(error if isinstance(error, Exception) else future.result())
+    def _finish(self, results: list[EagerFuture[Result]], values: Sequence[Result] | Exception) -> None:
+        if results not in self._running:  # stopped
+            return
+        self._running.remove(results)
+        if self._items and all(self._running):  # no other batch is about to take them
+            self._start(at_once=all(map(self._is_urgent, self._items)))
+        for index, result in enumerate(results):
+            result.complete(values if isinstance(values, Exception) else values[index])

@@ -30,6 +30,11 @@ class FastPathUnit:
         self.is_write_through = lu.is_write_through
         self.io_stats = lu.io_stats
 
+    @property
+    def can_read_now(self) -> bool:
+        """False if it is certain that ``volume.readv_now`` would fail."""
+        return self._lu.pair is None or not self._lu.pair.confirms_reads
+
     def submit_reads(self, batch: TaskBatch, extents: Sequence[tuple[int, int]]) -> bool:
         """Start the READs of ``batch``. ``extents`` has the byte offset and length of each."""
         lu = self._lu
@@ -37,7 +42,7 @@ class FastPathUnit:
             return False
         lu.tasks.add_batch(batch)
         if lu.io_stats is not None:
-            lu.io_stats.begin(batch, len(batch), sum(length for _, length in extents), writes=False)
+            lu.io_stats.begin(batch, len(batch), sum([length for _, length in extents]), writes=False)
         return True
 
     def submit_writes(self, batch: TaskBatch, writes: Sequence[tuple[int, Buffer]], *, fua: bool = False) -> bool:
@@ -47,7 +52,7 @@ class FastPathUnit:
             return False
         lu.tasks.add_batch(batch)
         if lu.io_stats is not None:
-            lu.io_stats.begin(batch, len(batch), sum(len(data) for _, data in writes), writes=True)
+            lu.io_stats.begin(batch, len(batch), sum([len(data) for _, data in writes]), writes=True)
         return True
 
     def submit_flush(self, batch: TaskBatch) -> bool:

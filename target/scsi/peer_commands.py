@@ -18,7 +18,7 @@ from target.scsi.check_condition import end_task
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.command_context import CommandContext, CommandServer
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
+from target.scsi.unit.task import PEER_NEXUS, ScsiTask, StartWrites, TaskOutcome
 from target.scsi.unit.task_set import abort
 
 log = logging.getLogger("pairvol.pair")
@@ -70,7 +70,7 @@ class PeerCommands:
     def submit_writes(
         self,
         writes: Sequence[tuple[int, Buffer]],
-        start: Callable[[Callable[[Exception | None], None], bool], bool],
+        start: StartWrites,
         done: Callable[[ForwardedOutcome], None],
         *,
         fua: bool,
@@ -91,7 +91,7 @@ class PeerCommands:
             assert isinstance(outcome, TaskOutcome)
             done(_to_forwarded_outcome(outcome))
 
-        if not start(on_written, fua or lu.is_write_through):
+        if not start(on_written, fua=fua or lu.is_write_through):
             return False
         task, held = ScsiTask(PEER_NEXUS, lu.lun, 0, _BATCH_CDB), lu.lock_span(writes)
         lu.tasks.add(task)

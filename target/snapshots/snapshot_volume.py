@@ -4,18 +4,16 @@ from asyncio import Event, create_task
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
-from storage_model.volume import AtomicVolume, BatchVolume, Buffer, CachedVolume, DirectVolume, VectoredVolume, Volume
+from storage_model.volume import AtomicVolume, BatchVolume, Buffer, CachedVolume, DirectVolume, Volume, Writes
+from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks, gather_all
-from target.runtime.batching import call_when_done
 from target.snapshots.interfaces import VolumeSnapshots
 from target.volumes.zeroing import write_zeros
 
-_UNFILTERED = (
-    "read_now file_range_now write_now readv_now submit_reads submit_flush read_allocated erase_atomic_journal"
-).split()
-"""The optional methods that need no check. ``write_now`` is covered by ``can_write_now``."""
+_UNFILTERED = "read_now file_range_now readv_now submit_reads submit_flush read_allocated erase_atomic_journal".split()
+"""The optional methods that need no check."""
 
 
 class SnapshotVolume:
@@ -45,7 +43,7 @@ class SnapshotVolume:
         if isinstance(backing, BatchVolume):
             self.submit_writes = self._submit_writes
         self._cached = backing if isinstance(backing, CachedVolume) else None
-        self._direct, self._vectored = cast(DirectVolume, backing), cast(VectoredVolume, backing)
+        self._direct = backing if isinstance(backing, DirectVolume) else None
         self._is_writing_now = is_writing_now
         self._in_flight = 0
         self._waiting_batches = RunningTasks()
@@ -89,25 +87,18 @@ class SnapshotVolume:
 
     def _bind_methods(self) -> None:
         self._is_checked = self._resumed is not None or not self.chain.is_empty
-        backing: Any = self.backing
-        if hasattr(backing, "can_write_now"):
-            self.can_write_now = self._can_write_now if self._is_checked else backing.can_write_now
-        if hasattr(backing, "writev_now"):
-            self.writev_now = self._writev_now if self._is_checked else backing.writev_now
+        if self._direct is not None:
+            self.write_now = self._write_now if self._is_checked else self._direct.write_now
 
     def _may_write(self, offset_bytes: int, length_bytes: int) -> bool:
         return self._resumed is None and self.chain.is_preserved(offset_bytes, length_bytes)
 
-    def _can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        if self._resumed is not None or not self.chain.is_preserved(offset_bytes, len(data)):
-            return False
-        return self._direct.can_write_now(offset_bytes, data)
-
-    def _writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        length_bytes = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
-        if self._resumed is not None or not self.chain.is_preserved(offset_bytes, length_bytes):
-            return False
-        return self._vectored.writev_now(offset_bytes, parts)
+    def _write_now(self, writes: Writes) -> bool:
+        is_preserved = self.chain.is_preserved
+        for offset, data in writes:
+            if not is_preserved(offset, len(data)):
+                return False
+        return self._resumed is None and self._direct is not None and self._direct.write_now(writes)
 
     def _submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
@@ -120,9 +111,7 @@ class SnapshotVolume:
             return False
         if self._is_checked and not all(self._may_write(offset, len(data)) for offset, data in writes):
             # One batch that waits costs much less than a command on the general path for each write.
-            task = create_task(self._write_batch(writes, fua=fua))
-            self._waiting_batches.add(task)
-            call_when_done(task, done)
+            self._waiting_batches.add(create_task(eager.report(self._write_batch(writes, fua=fua), done)))
             return True
         is_started = cast(BatchVolume, self.backing).submit_writes(writes, on_written, fua=fua)
         self._in_flight += is_started
@@ -130,13 +119,8 @@ class SnapshotVolume:
 
     async def _write_batch(self, writes: Sequence[tuple[int, Buffer]], *, fua: bool) -> None:
         await self._wait_until_writable([(offset, len(data)) for offset, data in writes])
-        can_be_inline, blocking = not fua and hasattr(self, "can_write_now"), []
-        for offset, data in writes:
-            if can_be_inline and self.can_write_now(offset, data):
-                self._direct.write_now(offset, data)
-            else:
-                blocking.append((offset, data))
-        await gather_all(self.write(offset, data, fua=fua) for offset, data in blocking)
+        if fua or not self._write_now(writes):
+            await gather_all(self.write(offset, data, fua=fua) for offset, data in writes)
 
     async def _wait_until_writable(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Wait until all ranges, given as (offset, length), are preserved and writes are not paused."""

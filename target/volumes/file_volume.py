@@ -25,14 +25,13 @@ import stat
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from itertools import starmap
 from pathlib import Path
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from storage_model.errors import UserError
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
-from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, SpaceExhausted, VolumeError
+from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, SpaceExhausted, VolumeError, Writes
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
@@ -285,19 +284,6 @@ class FileVolume:
             return False
         return self._uncached_reads is not None and self._uncached_reads.submit(extents, done)
 
-    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """Try to write ``parts`` to the page cache on the event loop; return True on success (``VectoredVolume``).
-
-        The write is attempted only if it needs no read from the disk and the disk is not stalled.
-        """
-        length = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
-        if not self._can_write_inline(offset_bytes, length):
-            return False
-        try:
-            return self._write_inline(os.pwritev, parts, offset_bytes, length) == length
-        except OSError:
-            return False
-
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """Return a FileRange for a zero-copy send if the whole range is cached, else None (``DirectVolume``)."""
         if length_bytes > _MAX_ZERO_COPY_BYTES or not (
@@ -306,68 +292,63 @@ class FileVolume:
             return None
         return FileRange(self._descriptor, offset_bytes, length_bytes)
 
-    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        """Return whether :meth:`write_now` is allowed: a small write that is not expected to wait for the disk."""
-        length = len(data)
-        return length <= _MAX_INLINE_BYTES and not self._is_in_memory and self._can_write_inline(offset_bytes, length)
+    def write_now(self, writes: Writes) -> bool:
+        """Write to the page cache on the event loop, unless that may wait for the disk (``DirectVolume``).
 
-    def _can_write_inline(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Return whether the disk is neither stalled nor throttled, and the write needs no read-modify-write from it.
-
-        If a page is evicted between this check and the write, the handoff limits the stall of the event loop.
+        If the disk hangs nevertheless, another thread takes over the loop.
         """
-        if self._is_writing_inline or self._handoff is None:
+        ranges, handoff, unflushed = self._admit_inline(writes), self._handoff, self.unflushed
+        if ranges is None or handoff is None:
             return False
-        if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
-            return False
-        if not (offset_bytes | length_bytes) & _PAGE_OFFSET_MASK or self._is_in_memory:
-            return True
-        return self._supports_nowait and self._cache.has_partial_pages(offset_bytes, length_bytes)
-
-    def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        """Write to the page cache on the event loop. Check :meth:`can_write_now` first. Raises VolumeError."""
-        length = len(data)
-        try:
-            done = self._write_inline(os.pwrite, data, offset_bytes, length)
-        except OSError as error:
-            if error.errno not in _NO_SPACE_ERRNOS or self.free_space is None:
-                raise _to_volume_error(error, self.path, writes=True, offset_bytes=offset_bytes) from error
-            done = 0
-        if done < length:
-            rest = memoryview(data)[done:]
-            self._write_inline(lambda _, part, at: self._write_all(part, at), rest, offset_bytes + done, len(rest))
-
-    def _write_inline(
-        self, write: Callable[[int, Any, int], _T], data: Any, offset_bytes: int, length_bytes: int
-    ) -> _T:
-        """Call ``write`` on the event loop. If it hangs on the disk, another thread takes over the loop."""
-        recent = self.unflushed.recent
-        recent.append((offset_bytes, length_bytes))
-        if len(recent) > MAX_EXACT_RANGES:
-            self.unflushed.compact()
-        handoff = self._handoff
-        assert handoff is not None, "only a loop with the handoff writes in its callbacks"
-        blocking_calls, losses = handoff.blocking_calls, self.unflushed.loss_count
+        unflushed.recent += ranges
+        if len(unflushed.recent) > MAX_EXACT_RANGES:
+            unflushed.compact()
+        losses, descriptor, pwrite = unflushed.loss_count, self._descriptor, os.pwrite
         self._is_writing_inline, started = True, monotonic()
         switches = _voluntary_switches() if started < self._detect_stalls_until else None
-        call = self, started
-        blocking_calls.append(call)
+        handoff.blocking_calls.append(call := (self, started))
         if handoff.is_monitor_idle:
             handoff.wake_monitor()
         try:
-            return write(self._descriptor, data, offset_bytes)
+            for offset, data in writes:  # noqa: SIM110  # a generator would cost a Python call for each write
+                if pwrite(descriptor, data, offset) != len(data):
+                    return False
+            return True
+        except OSError:
+            return False
         finally:
             ended = monotonic()
             if ended - started > _STALL_SECONDS:
                 self._record_stall(ended, switches)
             try:
-                blocking_calls.remove(call)
+                handoff.blocking_calls.remove(call)
             except ValueError:
                 handoff.reacquire_loop(call)
                 if self._inline_write_done is not None:
                     self._inline_write_done.set()
-                self.unflushed.end_write(offset_bytes, length_bytes, losses)
+                for offset, length in ranges:
+                    self.unflushed.end_write(offset, length, losses)
             self._is_writing_inline = False
+
+    def _admit_inline(self, writes: Writes) -> list[tuple[int, int]] | None:
+        """Return the offset and length of each write, or None if one is large or would probably wait for the disk.
+
+        A write waits if the disk is stalled or throttled, or for a read-modify-write. If a page is evicted between this
+        check and the write, the handoff limits the stall of the event loop.
+        """
+        if self._is_writing_inline or self._handoff is None:
+            return None
+        if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
+            return None
+        ranges = []
+        for offset, data in writes:
+            if (length := len(data)) > _MAX_INLINE_BYTES:
+                return None
+            is_partial = (offset | length) & _PAGE_OFFSET_MASK and not self._is_in_memory
+            if is_partial and not (self._supports_nowait and self._cache.has_partial_pages(offset, length)):
+                return None
+            ranges.append((offset, length))
+        return ranges
 
     def _write_buffered(self, offset_bytes: int, data: Buffer) -> None:
         """Write to the page cache in a worker thread, and record a stall if the write is slow."""
@@ -409,19 +390,18 @@ class FileVolume:
         return await self._run_in_thread(partial(self._read_bytes, offset_bytes, length_bytes), writes=False)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        length = len(data)
+        length, writes = len(data), ((offset_bytes, data),)
         if length <= _MAX_INLINE_BYTES:
             if self._is_in_memory:
                 self._write_all(data, offset_bytes)
                 return
-            if not fua and self._can_write_inline(offset_bytes, length):
-                self.write_now(offset_bytes, data)
+            if not fua and self.write_now(writes):
                 return
             if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:  # a slow read is no sign of throttling
                 await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
                 return
-        if fua and self.can_write_now(offset_bytes, data) and self._flushes.admit_fua_write():
-            await self._flushes.commit(((offset_bytes, data),))
+        if fua and self._can_share_flush(writes):
+            await self._flushes.commit(writes)
         elif fua:
             await self.write_through(offset_bytes, data)
         else:
@@ -461,10 +441,13 @@ class FileVolume:
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
     ) -> bool:
         """Start FUA writes that can share a flush (``BatchVolume``). Other writes gain nothing from a batch."""
-        if not (fua and all(starmap(self.can_write_now, writes)) and self._flushes.admit_fua_write()):
+        if not (fua and self._can_share_flush(writes)):
             return False
         self._flushes.submit(writes, done)
         return True
+
+    def _can_share_flush(self, writes: Writes) -> bool:
+        return not self._is_in_memory and self._admit_inline(writes) is not None and self._flushes.admit_fua_write()
 
     async def _flush_disk(self) -> None:
         number = self.unflushed.begin_flush()

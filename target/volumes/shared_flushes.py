@@ -6,15 +6,19 @@ started, because that flush may have passed over a write that completed later.
 A flush takes as long as all unflushed data needs, which can be gigabytes. While there is such a *backlog* of ordinary
 writes, FUA writes bypass the groups, and the volume makes each of them durable by itself. That includes FUA
 writes that were queued before the backlog built up, because their timeout is shorter than that of a flush.
+
+A plain flush starts at once. A group with FUA writes runs in a task, because the disk may block those writes.
 """
 
 from asyncio import Future, create_task
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from typing import Final, Protocol, TypeAlias
+from operator import not_
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
-from storage_model.volume import Buffer, VolumeError
-from target.runtime.batching import Batcher, call_when_done
+from storage_model.volume import Buffer, VolumeError, Writes
+from target.runtime import eager
+from target.runtime.background_tasks import RunningTasks
+from target.runtime.batching import Batcher
 from target.volumes.unflushed_writes import UnflushedWrites
 
 MAX_CONCURRENT_FLUSHES: Final = 2
@@ -29,9 +33,12 @@ BACKLOG_FLUSH_SECONDS: Final = 30.0
 Linux has written most of the data by then (``vm.dirty_expire_centisecs``), but only a flush shows that.
 """
 
-Writes: TypeAlias = Sequence[tuple[int, Buffer]]
-_Outcome: TypeAlias = "Exception | Future[_Outcome] | None"
+_Outcome: TypeAlias = "_Failure | Future[_Outcome] | None"
 """The result of one command of a group: None, its error, or a future of it if a backlog dissolved the group."""
+
+
+class _Failure(NamedTuple):
+    error: VolumeError
 
 
 class FlushableVolume(Protocol):
@@ -55,7 +62,8 @@ class SharedFlushes:
         self._volume = volume
         self._flush_disk = flush_disk
         self._clock = clock
-        self._groups = Batcher(self._commit, MAX_GROUP_SIZE, MAX_CONCURRENT_FLUSHES)
+        self._groups = Batcher(self._commit, MAX_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_)
+        self._tasks = RunningTasks()
         self._backlog_flushes = 0  # in flight
         self._bypassed_since: float | None = None
 
@@ -65,11 +73,11 @@ class SharedFlushes:
         while isinstance(outcome, Future):
             outcome = await outcome
         if outcome is not None:
-            raise outcome
+            raise outcome.error
 
     def submit(self, writes: Writes, done: Callable[[Exception | None], None]) -> None:
         """Start :meth:`commit`, and pass None or its exception to ``done``."""
-        _deliver(done, self._groups.submit(writes))
+        eager.run(self.commit(writes), self._tasks, done)
 
     def admit_fua_write(self) -> bool:
         """Return True if a FUA write should join a group, or False if it would wait for a backlog there."""
@@ -97,7 +105,9 @@ class SharedFlushes:
                 create_task(_apply(each, volume.write_through)) if each else self._groups.submit(()) for each in group
             ]
         self._bypassed_since = None
-        errors = [await _apply(writes, volume.write) if writes else None for writes in group]
+        errors: list[_Outcome] = [None] * len(group)
+        if any(group):
+            errors = [await _apply(writes, volume.write) for writes in group]
         self._backlog_flushes += has_backlog
         try:
             await self._flush_disk()
@@ -112,12 +122,5 @@ async def _apply(writes: Writes, write: Callable[[int, Buffer], Awaitable[None]]
         for offset_bytes, data in writes:
             await write(offset_bytes, data)
     except VolumeError as error:
-        return error
+        return _Failure(error)
     return None
-
-
-def _deliver(done: Callable[[Exception | None], None], outcome: _Outcome) -> None:
-    if isinstance(outcome, Future):
-        call_when_done(outcome, partial(_deliver, done))
-    else:
-        done(outcome)

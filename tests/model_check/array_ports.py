@@ -1,16 +1,15 @@
 """Fakes for an array's I/O: its end of the replication link and backing stores without latency."""
 
 import asyncio
-from asyncio import Future
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 
 from storage_model.protocol.link_frames import Frame, FrameType
-from storage_model.volume import Buffer, Extent, MediumFailure
+from storage_model.volume import Buffer, Extent, MediumFailure, Writes
 from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import LinkScheduler, Traffic, Transfer
 from target.replication.replica.replica import Replica
+from target.runtime.eager import EagerFuture
 from tests.model_check.stepped_loop import SteppedLoop
 
 BLOCK = 512
@@ -29,8 +28,8 @@ class LinkEnd:
         self._handlers: dict[int, asyncio.Task[None]] = {}
 
     def request(self, frame: Frame) -> Awaitable[Frame]:
-        future: Future[Frame] = self._loop.create_future()
-        self.send_request(frame, partial(_tell, future))
+        future: EagerFuture[Frame] = EagerFuture(loop=self._loop)
+        self.send_request(frame, future.complete)
         return future
 
     def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
@@ -111,16 +110,6 @@ class _DelayedTransfer(Transfer):
         return length_bytes
 
 
-def _tell(future: "Future[Frame]", reply: Frame | LinkDown) -> None:
-    if future.done():
-        return
-    if isinstance(reply, Frame):
-        future.set_result(reply)
-    else:
-        future.set_exception(reply)
-        future.exception()
-
-
 class NumberVolume:
     """A ``CachedVolume`` of one block whose content is a number, without latency.
 
@@ -156,11 +145,9 @@ class NumberVolume:
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         self._put(data[0])
 
-    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
+    def write_now(self, writes: Writes) -> bool:
+        self._put(writes[-1][1][0])
         return True
-
-    def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        self._put(data[0])
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> None:
         """Decline the synchronous path, so that the waits of the asynchronous one are explored."""
@@ -189,9 +176,6 @@ class PlainNumber(NumberVolume):
     """A ``VectoredVolume``, which lets transports start writes on the fast path."""
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
-        return False
-
-    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
         return False
 
 

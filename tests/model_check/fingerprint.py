@@ -173,6 +173,7 @@ class Fingerprint:
                 self._walk(future._fut_waiter)  # type: ignore[attr-defined]
         if pending:
             self._sequence("<", (callback for callback, _ in future._callbacks or ()))
+            self._walk(getattr(future, "resume", None))  # a coroutine without a task
         elif not future.cancelled():
             self._walk(future._exception or future._result)  # type: ignore[attr-defined]
 

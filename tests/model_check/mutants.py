@@ -179,10 +179,10 @@ def _marks_are_not_merged() -> Patches:
 
 
 def _acknowledged_without_the_mirror() -> Patches:
-    async def mirror(self: PrimaryVolume, offset_bytes: int, length_bytes: int, data: Any, flags: int, _: Any) -> None:
-        await self._write_local(offset_bytes, length_bytes, data, flags)
+    async def mirror(self: PrimaryVolume, batch: Any) -> None:
+        await self._write_local(batch)
 
-    return [(PrimaryVolume, "_mirror", mirror), (PrimaryVolume, "submit_writes", lambda *ignored, **more: False)]
+    return [(PrimaryVolume, "_mirror", mirror)]
 
 
 def _doubt_grants_writes() -> Patches:

@@ -344,7 +344,7 @@ class StretchedArray(ArrayMachine):
             here=self.is_usable,
             news=self.last_status != (self.is_usable, self.mark) and self.link.is_up,
             looks=self.looks,
-            leased=ConfirmedReads(replica).is_covered_by_lease(0, BLOCK),
+            leased=ConfirmedReads(replica).is_covered_by_lease([(0, BLOCK)]),
             has_granted_lease=self.kind.leased and self.heartbeats.has_granted_lease,
         )
         return super().view()._replace(stretched=stretched_view)

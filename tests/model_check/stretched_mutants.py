@@ -224,7 +224,7 @@ def _reads_data_in_flight() -> Patches:
 
     async def read(self: ConfirmedReads, source: _Source, offset: int, length: int) -> Any:
         data = await source(offset, length)
-        return data if self.is_covered_by_lease(offset, 0) else await original(self, source, offset, length)
+        return data if self.is_covered_by_lease([]) else await original(self, source, offset, length)
 
     return [(ConfirmedReads, "read", read)]
 

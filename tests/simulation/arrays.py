@@ -40,6 +40,7 @@ from target.replication.replica import active_extents, dirty_regions
 from target.replication.replica.disk_health import WatchedIo
 from target.replication.resync import copy_task
 from target.replication.witness.registers import Endpoint
+from target.runtime import eager
 from target.scsi.unit.block_range_lock import BlockRange
 from target.state.metadata_store import GroupCommit
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
@@ -107,6 +108,7 @@ def substituted(random: Random) -> Iterator[None]:
         (GroupCommit, "enqueue", _without_merging),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
         (secrets, "token_bytes", random.randbytes),
+        (eager, "run", partial(_run_in_process, eager.run)),
     ]
     # Sets of these objects would be ordered by address, which differs between runs.
     parts += [(kind, "__hash__", lambda self: 0) for kind in (BlockRange, PortalConnection, WatchedIo)]
@@ -326,3 +328,12 @@ class SimulatedArray:
             witness=WitnessConfig(endpoints=(Endpoint(self.name, self.etcd.port),)) if features.is_stretched else None,
             copy_rate=features.copy_rate,
         )
+
+
+def _run_in_process(
+    run: Callable[..., None], coroutine: Any, owner: Any, done: Any = None, is_resumed: bool = False
+) -> None:
+    """Call ``eager.run``, and let the current process close the coroutine when it is killed."""
+    if not is_resumed and (process := PROCESS.get()) is not None:
+        process.keep_taskless(coroutine)
+    run(coroutine, owner, done, is_resumed)

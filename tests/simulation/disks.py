@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, cast
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.volume import Extent, MediumFailure, NotStarted, SpaceExhausted, VolumeError
+from storage_model.volume import Extent, MediumFailure, NotStarted, SpaceExhausted, VolumeError, Writes
 from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.journal import Journal
@@ -224,7 +224,7 @@ class SimulatedVolume:
         return [(start, await self.read(start, end - start)) for start, end in extents]
 
     async def write(self, offset_bytes: int, data: Any, *, fua: bool = False) -> None:
-        if fua and self.can_write_now(offset_bytes, data) and self._flushes.admit_fua_write():
+        if fua and self._can_write_now(offset_bytes, data) and self._flushes.admit_fua_write():
             await self._flushes.commit([(offset_bytes, data)])
         else:
             await self._write(offset_bytes, bytes(data), fua=fua)
@@ -232,14 +232,19 @@ class SimulatedVolume:
     async def write_through(self, offset_bytes: int, data: Any) -> None:
         await self._write(offset_bytes, bytes(data), fua=True)
 
-    def can_write_now(self, offset_bytes: int, data: Any) -> bool:
+    def _can_write_now(self, offset_bytes: int, data: Any) -> bool:
         is_eligible = len(data) < REGION_BYTES and not number_of(bytes(data[:8])) >> 3 & 1
         return is_eligible and self._device.is_healthy and not self._disk.tardy
 
-    def write_now(self, offset_bytes: int, data: Any) -> None:
-        self._put(offset_bytes, bytes(data))
-        self._count += 1
-        self._unflushed.append((self._count, offset_bytes, bytes(data)))
+    def write_now(self, writes: Writes) -> bool:
+        """Apply the writes up to the first that is not eligible, as after an error."""
+        for offset_bytes, data in writes:
+            if not self._can_write_now(offset_bytes, data):
+                return False
+            self._put(offset_bytes, bytes(data))
+            self._count += 1
+            self._unflushed.append((self._count, offset_bytes, bytes(data)))
+        return True
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
         if self._device.read_error_rate or self._device.is_stalled:
@@ -247,13 +252,6 @@ class SimulatedVolume:
         for place in places:
             place[:] = self.live[offset_bytes : offset_bytes + len(place)]
             offset_bytes += len(place)
-        return True
-
-    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        data = b"".join(parts)
-        if not self.can_write_now(offset_bytes, data):
-            return False
-        self.write_now(offset_bytes, data)
         return True
 
     def read_now(self, offset_bytes: int, length_bytes: int) -> bytes | None:

@@ -42,6 +42,7 @@ class Process:
         """Total seconds for which the process's clock has been stopped."""
         self._held: deque[asyncio.Handle] = deque()
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._taskless: list[Any] = []
         self._loop = loop
         self.context = Context()
         self.context.run(PROCESS.set, self)
@@ -56,6 +57,12 @@ class Process:
         self._tasks[task] = None
         if len(self._tasks) % _PRUNED_EVERY == 0:
             self._tasks = {task: None for task in self._tasks if not task.done()}
+
+    def keep_taskless(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        """Register a coroutine of ``eager.run``, so that :meth:`kill` can close it."""
+        self._taskless.append(coroutine)
+        if len(self._taskless) % _PRUNED_EVERY == 0:
+            self._taskless = [each for each in self._taskless if each.cr_frame is not None]
 
     def hold(self, handle: asyncio.Handle) -> None:
         """Defer a callback while the process is paused, or drop it if the process is dead."""
@@ -75,6 +82,8 @@ class Process:
         """Kill the process. Its coroutines are closed here, in order, rather than by the garbage collector."""
         self.alive = False
         self._held.clear()
+        while self._taskless:
+            self.context.copy().run(_close, self._taskless.pop(0))
         while self._tasks:  # a ``finally`` block may start another task
             task = next(iter(self._tasks))
             del self._tasks[task]

@@ -82,7 +82,7 @@ def _wwid_kept(original: Method) -> Method:
 
 
 def _unchecked(original: Method) -> Method:
-    return lambda self, offset_bytes, data: self.backing.can_write_now(offset_bytes, data)
+    return lambda self, writes: self.backing.write_now(writes)
 
 
 IMAGE_MUTANTS: dict[str, tuple[Patch, ...]] = {
@@ -93,7 +93,7 @@ IMAGE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     ),
     "bit-before-data-flush": ((SideFile, "store", _stored_without_flush(1)),),
     "write-before-bit-flush": ((SideFile, "store", _stored_without_flush(2)),),
-    "fast-path-bypasses-image": ((SnapshotVolume, "_can_write_now", _unchecked),),
+    "fast-path-bypasses-image": ((SnapshotVolume, "_write_now", _unchecked),),
     "image-released-before-group": ((ReplicaGroup, "_save", _released_in_pair),),
     "restored-regions-unmarked": ((images, "DirtyBitmap", _always_empty),),
     "restore-not-flushed": ((target.snapshots.chain, "write_back", _restored_without_flush),),

@@ -16,7 +16,7 @@ from storage_model.pair.dirty_bitmap import BitmapUnion
 from storage_model.pair.record import MIRRORED_STATES, transition_in_epoch
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb, Side
-from storage_model.protocol.link_frames import Frame, FrameType
+from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
 from storage_model.reservations.replicated import translate_ports
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.control.control import PairControl
@@ -28,6 +28,7 @@ from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.s_vol import SecondaryVolume
 from target.replication.link.generation_exchange import GenerationExchange
 from target.replication.replica.dirty_regions import DirtyRegions
+from target.replication.replica.extent_lock import ExtentLock
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.replica.write_gate import WriteGate
@@ -309,10 +310,23 @@ def _joins_running_flush(original: Method) -> Method:
 
 
 def _fua_not_mirrored(original: Method) -> Method:
-    return lambda self, offset_bytes, data, *, fua: original(self, offset_bytes, data, fua=False)
+    return lambda self, frame: original(self, replace(frame, flags=frame.flags & ~WriteFlag.FUA))
+
+
+def _succeeds(original: Method) -> Method:
+    return lambda self, extents: True
+
+
+def _covered_without_a_save(original: Method) -> Method:
+    async def activate(self: Any, regions: Any) -> None:
+        _background.append(asyncio.ensure_future(original(self, regions)))
+
+    return activate
 
 
 MUTANTS: dict[str, tuple[Patch, ...]] = {
+    "batches-overlap": ((ExtentLock, "try_acquire", _succeeds), (ExtentLock, "release", _succeeds)),
+    "batch-precedes-its-write-intent": ((DirtyRegions, "_activate", _covered_without_a_save),),
     "bitmap-cleared-on-send": ((DirtyRegions, "begin_write", _cleared_on_send),),
     "extent-drops-unflushed-regions": ((DirtyRegions, "_encode_pages", _only_extents_saved),),
     "peer-power-loss-ignored": ((Frame, "has_kept_cache", _cache_always_kept),),
@@ -329,7 +343,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "resync-succeeds-in-pair": ((PairControl, "request", _nothing_to_do_in_pair),),
     "flush-of-one-copy": ((PrimaryVolume, "_flush_both", _local_flush),),
     "late-flush-joins-running-one": ((Batcher, "submit", _joins_running_flush),),
-    "s-vol-ignores-fua": ((SecondaryVolume, "_write", _fua_not_mirrored),),
+    "s-vol-ignores-fua": ((SecondaryVolume, "_apply_write", _fua_not_mirrored),),
     "stale-read-after-swap": ((PrimaryVolume, "read", _stale_read),),
     "entry-told-before-vote": ((PairReservations, "_propose", _update_sent_before_vote),),
     "abort-not-awaited": (

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, TypeVar
 
-from storage_model.volume import Buffer, FileRange, MediumFailure
+from storage_model.volume import Buffer, FileRange, MediumFailure, Writes
 from target.volumes.memory_volume import MemoryVolume
 
 T = TypeVar("T")
@@ -120,9 +120,9 @@ class FakeDisk(MemoryVolume):
 
     def enable_fast_path(self) -> None:
         """Implement ``DirectVolume`` and ``VectoredVolume``, like a cached file. Call before the disk is attached."""
-        self.read_now, self.write_now, self.can_write_now = self._read_now, self._write_now, self._can_write_now
+        self.read_now, self.write_now = self._read_now, self._write_now
         self.file_range_now = lambda offset_bytes, length_bytes: FileRange(-1, offset_bytes, length_bytes)
-        self.readv_now = self.writev_now = lambda offset_bytes, buffers: False
+        self.readv_now = lambda offset_bytes, buffers: False
 
     def calls_of(self, operation: Operation) -> list[Call]:
         return [call for call in self.calls if call.operation == operation]
@@ -173,12 +173,14 @@ class FakeDisk(MemoryVolume):
         self._raise_fault(self._record(Call("read", offset_bytes, length_bytes)))
         return self.contents(offset_bytes, length_bytes)
 
-    def _can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        return not self.is_busy
-
-    def _write_now(self, offset_bytes: int, data: Buffer) -> None:
-        self._raise_fault(call := self._record(Call("write", offset_bytes, len(data))))
-        self._store(call, bytes(data))
+    def _write_now(self, writes: Writes) -> bool:
+        """Refuse writes that are held or have a fault, which then applies when the caller repeats them."""
+        calls = [Call("write", offset, len(data)) for offset, data in writes]
+        if self.is_busy or self._holds.get("write") or any(map(self._find_fault, calls)):
+            return False
+        for call, (_, data) in zip(calls, writes, strict=True):
+            self._store(self._record(call), bytes(data))
+        return True
 
     def _record(self, call: Call) -> Call:
         self.calls.append(call)
@@ -200,13 +202,17 @@ class FakeDisk(MemoryVolume):
             await future
         self._raise_fault(call)
 
-    def _raise_fault(self, call: Call) -> None:
+    def _find_fault(self, call: Call) -> _Fault | None:
         fault = self._faults.get(call.operation)
-        if fault is None or not (fault.at is None or 0 <= fault.at - call.offset_bytes < call.length_bytes):
+        is_hit = fault and fault.times and (fault.at is None or 0 <= fault.at - call.offset_bytes < call.length_bytes)
+        return fault if is_hit else None
+
+    def _raise_fault(self, call: Call) -> None:
+        if (fault := self._find_fault(call)) is None:
             return
         if fault.after:
             fault.after -= 1
-        elif fault.times:
+        else:
             fault.times -= 1
             raise fault.error.with_traceback(None)
 

@@ -13,6 +13,7 @@ class FakePair:
     """The part of ``PairCoordinator`` that every command needs. It admits all commands and forwards none."""
 
     allows_all_access = False
+    confirms_reads = False
     replicates_reserve = False
     is_quorum = False
     peer_heartbeat = None

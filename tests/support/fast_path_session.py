@@ -16,7 +16,7 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_pdu import DataInPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_task import TaskAttribute
-from storage_model.volume import Buffer, MediumFailure
+from storage_model.volume import Buffer, MediumFailure, Writes
 from target.iscsi.fast_path import FastPath
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.iscsi.portal import IscsiPortal
@@ -190,8 +190,7 @@ class Disk:
         self._thawed = threading.Event()
         self._thawed.set()
         self.frozen_descriptor = -1
-        for name in ("pwrite", "pwritev"):
-            monkeypatch.setattr(os, name, self._slow(getattr(os, name)))
+        monkeypatch.setattr(os, "pwrite", self._slow(os.pwrite))
 
     def _slow(self, call: Callable[..., int]) -> Callable[..., int]:
         def write(descriptor: int, *arguments: object) -> int:
@@ -240,11 +239,9 @@ class MirroredVolume(FileVolume):
     def readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         return offset_bytes not in self.slow and super().readv_now(offset_bytes, buffers)
 
-    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        return False
-
-    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        os.pwritev(self._descriptor, parts, offset_bytes)  # later reads see the data, as on the general path
+    def write_now(self, writes: Writes) -> bool:
+        for offset, data in writes:  # later reads see the data, as on the general path
+            os.pwrite(self._descriptor, data, offset)
         return False
 
     def submit_reads(self, extents: Sequence[tuple[int, int]], done: Callable[[Any], None]) -> bool:

@@ -164,6 +164,11 @@ class PairControl:
         """True while the pair's state lets every host read and write, so that commands skip the access check."""
         return self.replica.allows_all_access and not self.replica.group.is_isolated
 
+    @property
+    def confirms_reads(self) -> bool:
+        """True while no read can complete before the peer has confirmed it."""
+        return self.replica.is_active_active and not self.replica.can_read_by_lease
+
     def check_current(self, access: MediumAccess) -> None:
         """Raise a path failure if the local replica is known not to be current."""
         host_access.check_current(self.replica, access)

@@ -66,7 +66,7 @@ class ConfirmedReads:
         if replica.role is PairRole.S_VOL:
             data = await source(offset_bytes, length_bytes)
         else:
-            held = await replica.range_lock.acquire_exclusive(offset_bytes, offset_bytes + length_bytes)
+            held = await replica.range_lock.acquire(offset_bytes, length_bytes)
             try:
                 data = await source(offset_bytes, length_bytes)
             finally:
@@ -76,7 +76,7 @@ class ConfirmedReads:
             return None
         if replica.group.is_partitioned or replica.record.committed.epoch != epoch:
             return None  # the data may yet be discarded, or may already have been replaced
-        if self.is_covered_by_lease(offset_bytes, length_bytes):
+        if self.is_covered_by_lease([(offset_bytes, length_bytes)]):
             return data
         if replica.current.wins_by_default:  # even if a write to the range has started since
             return data
@@ -105,12 +105,12 @@ class ConfirmedReads:
             reply.flags == Answer.DONE and replica.record.committed.epoch == epoch and not replica.group.is_partitioned
         )
 
-    def is_covered_by_lease(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Return True if data that was just read from this range can go to the host without a round trip to the peer.
+    def is_covered_by_lease(self, extents: Sequence[tuple[int, int]]) -> bool:
+        """Return True if the data just read from ``extents`` can go to the host without a round trip to the peer.
 
         The pair must use read leases, and this array must hold the lease or be one that the peer cannot replace
-        automatically. The range must also have no write in flight. With leases the P-VOL is written first, so it could
-        otherwise return data that the S-VOL does not have yet.
+        automatically. The extents must also have no write in flight. With leases the P-VOL is written first, so it
+        could otherwise return data that the S-VOL does not have yet.
         """
         replica, heartbeat = self._replica, self._replica.peer.heartbeat
         if (
@@ -120,7 +120,7 @@ class ConfirmedReads:
             or replica.group.is_partitioned
         ):
             return False
-        return not replica.range_lock.exclusive or replica.range_lock.is_free(offset_bytes, offset_bytes + length_bytes)
+        return replica.range_lock.is_free(extents)
 
     def _queue_confirm(self, extents: Sequence[tuple[int, int]], on_reply: Callable[[Frame | LinkDown], None]) -> None:
         if not self._unsent or len(self._unsent[-1].extents) + len(extents) > MAX_CONFIRM_EXTENTS:
@@ -204,10 +204,9 @@ async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
             replica.change_lock
         ):  # wait until the peer's newer epoch is saved here, or the peer would retry at once
             pass
-    lock = replica.range_lock
-    for offset, length in decode_extents(frame.payload):
-        if lock.exclusive and not lock.is_free(offset, offset + length):
-            lock.release(await lock.acquire_exclusive(offset, offset + length))
+    lock, extents = replica.range_lock, decode_extents(frame.payload) if frame.payload else ()
+    for extent in () if lock.is_free(extents) else extents:
+        lock.release(await lock.acquire(*extent))
     # Check the state last, because it may have changed during the waits.
     if frame.epoch != replica.record.committed.epoch:
         return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)

@@ -27,13 +27,12 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFl
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, InTransition
 from target.replication.data_path.host_access import check_read, check_write
-from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.data_path.p_vol import KeptData, PrimaryVolume
 from target.replication.data_path.s_vol import SecondaryVolume
-from target.replication.data_path.write_batch import KeptData
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
 from target.runtime.inflight_limit import InflightLimit
-from target.scsi.unit.task import OUTCOME_UNKNOWN
+from target.scsi.unit.task import OUTCOME_UNKNOWN, StartWrites
 
 _BUSY_OUTCOME = ForwardedOutcome(ScsiStatus.BUSY)
 """The outcome of a command that was not executed. The host retries it."""
@@ -57,7 +56,7 @@ class ForwardingUnit(Protocol):
     def submit_writes(
         self,
         writes: Sequence[tuple[int, Buffer]],
-        start: Callable[[Callable[[Exception | None], None], bool], bool],
+        start: StartWrites,
         done: Callable[[ForwardedOutcome], None],
         *,
         fua: bool,
@@ -244,7 +243,7 @@ class CommandForwarder:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, payload=_BUSY_OUTCOME.encode()))
             return
         refer = partial(self._refer_to_kept, self._link_losses, frame.epoch, number)
-        start = partial(self._p_vol.submit_forwarded, writes, partial(refer, 0, len(writes)))
+        start = partial(self._p_vol.submit_writes, writes, kept=partial(refer, 0, len(writes)))
         done, fua = partial(self._on_writes_done, frame.request, size), frame.flags & _FUA != 0
         if not unit.submit_writes(writes, start, done, fua=fua):
             done(await unit.execute_writes(writes, partial(self._write, writes, refer), fua=fua))

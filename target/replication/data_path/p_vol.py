@@ -1,10 +1,22 @@
-"""The P-VOL's data path: set the dirty bits, write both replicas, then acknowledge the write (¶30). [C]"""
+"""The P-VOL's data path: set the dirty bits, write both replicas, then acknowledge the write (¶30). [C]
+
+The unit of work is a batch of writes that do not overlap. It takes one entry into the write gate, one range lock, one
+write intent, one local operation, one frame and one reply. Every write and unmap runs through ``_apply``:
+
+- The fast path (:meth:`PrimaryVolume.submit_writes`) passes all the writes of a receive, and runs without a task.
+- The general path (:meth:`PrimaryVolume.write`) first waits for the range lock, and passes a batch of one.
+
+The range lock is held until both replicas have the batch, so they apply overlapping writes in the same order.
+"""
 
 from asyncio import Lock, create_task
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
-from typing import Any
+from operator import not_
+from typing import Final, TypeAlias
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.digests import SPAN_REGIONS
@@ -16,28 +28,37 @@ from storage_model.pair.zeros import split_at_zeros
 from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
+    MAX_WRITES_PER_FRAME,
     Answer,
     Frame,
     FrameType,
     StateFlag,
     WriteFlag,
+    encode_writes,
 )
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import Buffer, DirectVolume, MediumFailure, NotReady, VolumeError
+from storage_model.volume import Buffer, MediumFailure, NotReady, NotStarted, SpaceExhausted, VolumeError, Writes
 from target.replication.data_path.comparison import copy_differences, find_differences, is_comparing
 from target.replication.data_path.host_access import check_read, check_unmirrored_write, check_write
-from target.replication.data_path.in_doubt_writes import LocalWrites
-from target.replication.data_path.write_batch import MAX_BATCH_BYTES, KeptData, WriteBatch, describe_mirror_failure
+from target.replication.data_path.in_doubt_writes import LocalWrite, LocalWrites
 from target.replication.link.interface import LinkDown
 from target.replication.replica.disk_health import DiskStalled
+from target.replication.replica.extent_lock import Extents
 from target.replication.replica.replica import Replica
 from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
+from target.runtime import eager
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.batching import Batcher
 
 # Enum operations are slow in Python 3.11.
 _ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
-_ATOMIC, _ALLOCATE = int(WriteFlag.ATOMIC), int(WriteFlag.ALLOCATE)
+_ATOMIC, _ALLOCATE, _OF_FORWARDED_COMMAND = int(WriteFlag.ATOMIC), int(WriteFlag.ALLOCATE), int(WriteFlag.FORWARDED)
+_DONE = int(Answer.DONE)
+_WRITE, _WRITES, _FORWARDED, _FLUSH = FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FLUSH
+
+MAX_BATCH_BYTES: Final = 128 << 10
+"""The size up to which the writes of several sessions are combined. The peer applies one batch during the next."""
 
 _FETCH_DIGESTS = DigestFlag.RESYNC | DigestFlag.BLOCKS | DigestFlag.UNCACHED
 MAX_FLUSH_GROUP_SIZE = 1024
@@ -46,18 +67,37 @@ MAX_CONCURRENT_FLUSHES = 4
 
 _PEER_CANNOT_READ = "the block is only on the S-VOL, which has a medium error there"
 
+KeptData: TypeAlias = Callable[[], bytes]
+"""For a forwarded write: returns the payload of its FORWARDED frame, or b"" if the peer may have dropped the data."""
+_Done: TypeAlias = Callable[[Exception | None], None]
+
+
+@dataclass(slots=True)
+class _Batch:
+    """Writes whose ``extents`` are locked. An unmap has one extent and no writes.
+
+    ``flags`` are ``WriteFlag`` bits. ``kept`` is set if the S-VOL's array has forwarded the writes, and ``once``
+    for a command whose outcome is tracked (``in_doubt_writes``).
+    """
+
+    writes: Writes
+    extents: Extents
+    length_bytes: int
+    flags: int
+    kept: KeptData | None
+    once: LocalWrite | None = None
+
 
 class PrimaryVolume:
     """Host I/O to a replica while it is the P-VOL."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self.local_writes = LocalWrites(replica)
-        self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES)
+        self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_)
         self._checkpoint_lock = Lock()
         self._is_checkpoint_started = False
-        self._batch: WriteBatch | None = None
+        self._collected: tuple[_Batch, list[_Done]] | None = None  # starts at the end of this loop iteration
         self._tasks = BackgroundTasks(f"pair {replica.identity.name}")
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
@@ -98,7 +138,7 @@ class PrimaryVolume:
         The regions of the ``skipped`` blocks are always out of sync; there, only the suspension shows a failed write.
         """
         replica = self._replica
-        held = await replica.range_lock.acquire_exclusive(offset_bytes, offset_bytes + length_bytes)
+        held = await replica.range_lock.acquire(offset_bytes, length_bytes)
         try:
             regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
             checked = complete_regions(regions, skipped if replica.state is PairState.COPY else ())
@@ -108,57 +148,52 @@ class PrimaryVolume:
         finally:
             replica.range_lock.release(held)
 
-    def submit_writes(
-        self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
-    ) -> bool:
-        """Start mirrored writes as part of a batch (``BatchVolume``). The caller must not hold the host write gate.
+    def submit_writes(self, writes: Writes, done: _Done, *, fua: bool = False, kept: KeptData | None = None) -> bool:
+        """Start mirrored writes (``BatchVolume``). The caller must not hold the host write gate.
 
-        Return False if they would have to wait for a pair change, a range lock or a bitmap save.
+        Return False if they would have to wait for a pair change or a range lock, or if they overlap each other. While
+        other I/O is in flight, small batches of one event-loop iteration are combined.
         """
-        replica = self._replica
-        if self._direct is None or not self._can_batch:
+        replica, gate, extents, length = self._replica, self._replica.host_gate, [], 0
+        for offset, data in writes:
+            extents.append((offset, size := len(data)))
+            length += size
+        can_start = replica.is_mirror_source and replica.is_stable and not gate.close_count
+        if not (can_start and len(writes) <= MAX_WRITES_PER_FRAME and replica.range_lock.try_acquire(extents)):
             return False
-        if self._batch is not None and (
-            self._batch.has_fua != fua or self._batch.length_bytes + sum([len(d) for _, d in writes]) > MAX_BATCH_BYTES
-        ):
-            self._send_batch()
-        batch = self._batch or WriteBatch(replica, self._direct, self, fua=fua)
-        is_peer_idle = not replica.host_gate.in_flight
-        if not batch.add(writes, done):
-            return False
-        is_new, self._batch = self._batch is None, batch
-        if is_peer_idle or batch.is_full:
-            self._send_batch()
-        elif is_new:
-            replica.link.call_soon(self._send_batch)
+        batch = _Batch(writes, extents, length, _FUA if fua else 0, kept)
+        if gate.in_flight and kept is None and 2 * length <= MAX_BATCH_BYTES:
+            self._collect(batch, done)
+        else:
+            gate.enter_nowait()
+            eager.run(self._apply(batch), self._tasks, partial(self._on_applied, [done]))
         return True
 
-    def submit_forwarded(
-        self, writes: Sequence[tuple[int, Buffer]], kept: KeptData, done: Callable[[Exception | None], None], fua: bool
-    ) -> bool:
-        """Start writes that the S-VOL's array has forwarded, as a batch of their own. See :meth:`submit_writes`."""
-        if self._direct is None or not self._can_batch:
-            return False
-        batch = WriteBatch(self._replica, self._direct, self, kept, fua=fua)
-        if not batch.add(writes, done):
-            return False
-        batch.send()
-        return True
+    def _collect(self, batch: _Batch, done: _Done) -> None:
+        if self._collected is not None:
+            earlier, callbacks = self._collected
+            fits = earlier.length_bytes + batch.length_bytes <= MAX_BATCH_BYTES and earlier.flags == batch.flags
+            if fits and len(earlier.writes) + len(batch.writes) <= MAX_WRITES_PER_FRAME:
+                earlier.writes, earlier.extents = [*earlier.writes, *batch.writes], [*earlier.extents, *batch.extents]
+                earlier.length_bytes += batch.length_bytes
+                callbacks.append(done)
+                return
+            self._start_collected()
+        self._replica.host_gate.enter_nowait()
+        self._collected = batch, [done]
+        self._replica.link.call_soon(self._start_collected)
 
-    @property
-    def _can_batch(self) -> bool:
-        replica = self._replica
-        return replica.is_mirror_source and replica.is_stable and not replica.host_gate.close_count
+    def _start_collected(self) -> None:
+        if self._collected is not None:
+            (batch, callbacks), self._collected = self._collected, None
+            eager.run(self._apply(batch), self._tasks, partial(self._on_applied, callbacks))
 
-    def _send_batch(self) -> None:
-        """Send the batch of mirrored writes that is being collected, if there is one, to the S-VOL's array."""
-        batch, self._batch = self._batch, None
-        if batch is not None:
-            batch.send()
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run ``work`` in a background task."""
-        self._tasks.add(create_task(work))
+    def _on_applied(self, callbacks: Sequence[_Done], error: Exception | None) -> None:
+        self._replica.host_gate.leave()
+        if len(callbacks) > 1 and isinstance(error, MediumFailure | SpaceExhausted):
+            error = NotStarted("only a retry shows which of the combined writes has failed")
+        for done in callbacks:
+            done(error)
 
     async def write(
         self,
@@ -173,37 +208,37 @@ class PrimaryVolume:
     ) -> None:
         """Write a byte range of the P-VOL and, while mirroring, of the S-VOL. If ``data`` is None, unmap the range.
 
-        This is the general path, which may wait. The caller holds the host write gate. With ``atomic``, each replica
-        gets all of the data or none. ``kept`` is set if the S-VOL's array has forwarded the write. ``allocate`` turns
-        an unmap into a write of zeros.
+        The caller holds the host write gate. With ``atomic``, each replica gets all of the data or none. ``kept`` is
+        set if the S-VOL's array has forwarded the write. ``allocate`` turns an unmap into a write of zeros.
         """
-        replica, flags = self._replica, (_FUA if fua else 0) | (_ATOMIC if atomic else 0) | _ALLOCATE * allocate
-        if replica.is_fetching:
+        flags = (
+            (_FUA if fua else 0) | (_ATOMIC if atomic else 0) | (_ZEROS if data is None else 0) | _ALLOCATE * allocate
+        )
+        if self._replica.is_fetching:
             await self.fetch(offset_bytes, length_bytes)
-        # Serialize overlapping writes, so that both replicas apply them in the same order.
-        end = offset_bytes + length_bytes
-        held = replica.range_lock.try_acquire_exclusive(
-            offset_bytes, end
-        ) or await replica.range_lock.acquire_exclusive(offset_bytes, end)
-        replica.saving.clean.begin_write()
+        if extents := await self._replica.range_lock.acquire(offset_bytes, length_bytes):
+            writes = () if data is None else [(offset_bytes, data)]
+            once = self.local_writes.by_offset.get(offset_bytes)
+            await self._apply(_Batch(writes, extents, length_bytes if writes or allocate else 0, flags, kept, once))
+
+    async def _apply(self, batch: _Batch) -> None:
+        """Apply ``batch`` to the P-VOL and, while mirroring, to the S-VOL. Then release its range lock."""
+        replica, clean = self._replica, self._replica.saving.clean
+        clean.begin_write()
         try:
-            if replica.saving.clean.may_be_set:
-                await replica.saving.clean.clear()
-            if replica.role is not PairRole.P_VOL:
-                raise CheckCondition(
-                    SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE
-                )  # the roles were swapped while the write waited, so the host must retry
-            check_write(replica)
-            if replica.state in MIRRORED_STATES:
-                await self._mirror(offset_bytes, length_bytes, data, flags, kept)
-            else:
-                await self._write_unmirrored(offset_bytes, length_bytes, data, flags)
+            if clean.may_be_set:
+                await clean.clear()
+            if not (replica.is_mirror_source and replica.is_stable) or replica.group.is_isolated:
+                if replica.role is not PairRole.P_VOL:  # the roles were swapped while the write waited
+                    raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+                check_write(replica)
+            await (self._mirror if replica.state in MIRRORED_STATES else self._write_unmirrored)(batch)
         except MediumFailure as error:  # of the volume or of the state directory
             replica.raise_if_failing_over(error)
             raise
         finally:
-            replica.saving.clean.end_write()
-            replica.range_lock.release(held)
+            clean.end_write()
+            replica.range_lock.release(batch.extents)
         if replica.dirty.needs_checkpoint:
             self.start_checkpoint()
 
@@ -255,7 +290,7 @@ class PrimaryVolume:
         """Start a checkpoint in the background, unless one is running or the pair's state does not allow one."""
         if not self._is_checkpoint_started and self._can_checkpoint:
             self._is_checkpoint_started = True
-            self.spawn(self._run_started_checkpoint())
+            self._tasks.add(create_task(self._run_started_checkpoint()))
 
     async def _run_started_checkpoint(self) -> None:
         try:
@@ -290,11 +325,11 @@ class PrimaryVolume:
     async def _flush_both(self) -> bool:
         """Flush both replicas. If the peer's flush fails, suspend the pair and return False. Raises VolumeError."""
         replica = self._replica
-        pending_reply = replica.link.request(self._replica.make_frame(FrameType.FLUSH))
+        pending_reply = replica.link.request(replica.make_frame(_FLUSH))
         await replica.flush()
         try:
             reply = await pending_reply
-            if reply.flags == Answer.DONE:
+            if reply.flags == _DONE:
                 return True
             reason = f"{replica.sites.peer} failed a flush ({reply.answer_name})"
         except LinkDown as error:
@@ -302,76 +337,73 @@ class PrimaryVolume:
         await replica.suspend(reason)
         return False
 
-    async def _mirror(
-        self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int, kept: KeptData | None
-    ) -> None:
-        """Record the write intent of a byte range, and write it to both replicas. The caller holds the range lock.
+    async def _mirror(self, batch: _Batch) -> None:
+        """Record the write intent of ``batch``, and write it to both replicas.
 
-        Unlike a ``WriteBatch``, this may wait, and also mirrors unmaps, atomic writes and writes that must not repeat.
+        If either replica fails, mark the regions out of sync and suspend the pair. After a failure of the peer, the
+        batch still succeeds if the P-VOL may acknowledge it alone.
         """
-        replica = self._replica
-        regions = replica.dirty.bitmap.regions(offset_bytes, length_bytes)
-        if not replica.dirty.try_begin_write(regions):
-            await replica.dirty.begin_write(regions)
-        replica.dirty.count_written(0 if data is None and not flags & _ALLOCATE else length_bytes)
-        # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
-        # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
-        peer_flags = flags | (_FUA if replica.is_fetching else 0) | (_ZEROS if data is None else 0)
-        once = self.local_writes.by_offset.get(offset_bytes)
-        frame = self._replica.make_frame(
-            FrameType.WRITE, offset_bytes, length_bytes, peer_flags, b"" if data is None else data
-        )
+        replica, dirty, regions = self._replica, self._replica.dirty, _list_regions(batch.extents)
+        if not dirty.try_begin_write(regions):
+            await dirty.begin_write(regions)
+        dirty.count_written(batch.length_bytes)
+        once = batch.once
         # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
-        is_local_first = replica.identity.uses_leases or once is not None or kept is not None
-        pending_reply = None if is_local_first else replica.link.request(frame)
+        is_local_first = replica.identity.uses_leases or once is not None or batch.kept is not None
         try:
-            await self._write_local(offset_bytes, length_bytes, data, flags)
+            pending_reply = None if is_local_first else self._send(batch)
+            await self._write_local(batch)
+            if once is not None:
+                once.may_be_applied = True
+                batch.flags |= _OF_FORWARDED_COMMAND if once.is_forwarded else 0
+            reply = await (pending_reply or self._send(batch))
+            fault = "" if reply.flags == _DONE else describe_mirror_failure(reply, replica.sites)
+            if fault:
+                replica.peer.note_rejection(reply)
+            elif not batch.writes:
+                replica.peer.note_unmapped(reply)
+        except LinkDown as error:
+            fault = describe_mirror_failure(error, replica.sites)
         except BaseException as error:
-            replica.dirty.end_write(regions, equal=False)
+            dirty.end_write(regions, equal=False)
             if once is not None and isinstance(error, DiskStalled):
                 once.may_be_applied = True
             if isinstance(error, VolumeError):
                 await replica.handle_disk_error(error)
                 replica.raise_if_failing_over(error)
+            elif isinstance(error, Exception):
+                await replica.suspend(f"local disk error: {error}")
             raise
-        if once is not None:
-            once.may_be_applied = True
-            frame.flags |= WriteFlag.FORWARDED if once.is_forwarded else 0
-        if kept is not None and (reference := kept()):
-            frame = replica.make_frame(FrameType.FORWARDED, flags=peer_flags, payload=reference)
-        pending_reply = replica.link.request(frame) if pending_reply is None else pending_reply
-        await self._wait_for_ack(pending_reply, regions, is_unmap=data is None)
-
-    async def _wait_for_ack(self, pending_reply: Awaitable[Frame], regions: range, *, is_unmap: bool) -> None:
-        """Wait for the peer to acknowledge a mirrored write that the P-VOL has already applied.
-
-        If the peer fails the write or the link is lost, mark ``regions`` out of sync and suspend the pair. The write
-        then fails if the P-VOL may not acknowledge it alone.
-        """
-        replica = self._replica
-        fault = "a mirrored write was aborted before it was acknowledged"
-        try:
-            reply = await pending_reply
-            if fault := describe_mirror_failure(reply, replica.sites):
-                replica.peer.note_rejection(reply)
-            elif is_unmap:
-                replica.peer.note_unmapped(reply)
-        except LinkDown as error:
-            fault = describe_mirror_failure(error, replica.sites)
-        finally:
-            replica.dirty.end_write(regions, equal=not fault)
+        dirty.end_write(regions, equal=not fault)
         if fault:
             await replica.suspend(fault)
             await self.admit_unmirrored_write()
 
-    async def _write_unmirrored(self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int) -> None:
+    def _send(self, batch: _Batch) -> Awaitable[Frame]:
+        """Send ``batch`` to the peer, or only a reference to the data that the peer has kept. Return the reply."""
+        replica, (offset, length) = self._replica, batch.extents[0]
+        # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
+        # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
+        flags = batch.flags | _FUA if not replica.is_stable and replica.is_fetching else batch.flags
+        if batch.kept is not None and (reference := batch.kept()):
+            frame = replica.make_frame(_FORWARDED, 0, 0, flags, reference)
+        elif len(batch.writes) > 1:
+            frame = replica.make_frame(_WRITES, 0, len(batch.writes), flags, encode_writes(batch.writes))
+        else:
+            frame = replica.make_frame(_WRITE, offset, length, flags, batch.writes[0][1] if batch.writes else b"")
+        try:
+            return replica.link.request(frame)
+        except Exception as error:  # after any error, only the P-VOL gets the writes
+            return eager.fail(LinkDown(f"cannot send a mirrored write: {error!r}"))
+
+    async def _write_unmirrored(self, batch: _Batch) -> None:
         replica = self._replica
         if replica.state is PairState.PSUE:
             await self.admit_unmirrored_write()
         elif replica.state is PairState.PSUS:
             await self._mark_peer_stale()
-        await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
-        await self._write_local(offset_bytes, length_bytes, data, flags)
+        await replica.dirty.mark_out_of_sync(_list_regions(batch.extents))
+        await self._write_local(batch)
 
     async def admit_unmirrored_write(self) -> None:
         """Raise an exception unless a write that only the P-VOL has may be acknowledged.
@@ -389,15 +421,13 @@ class PrimaryVolume:
         await replica.save_ahead(replica.identity.serial)
         await replica.send_suspended(_STALE)
 
-    async def _write_local(self, offset_bytes: int, length_bytes: int, data: Buffer | None, flags: int) -> None:
-        if flags & _ALLOCATE:
-            await self._replica.watched_disk.write_zeros(offset_bytes, length_bytes)
-        elif data is None:
-            await self._replica.watched_disk.unmap(offset_bytes, length_bytes)
-        elif flags & _ATOMIC:
-            await self._replica.watched_disk.write_atomic(offset_bytes, data)
-        else:
-            await self._replica.watched_disk.write(offset_bytes, data, fua=flags & _FUA != 0)
+    def _write_local(self, batch: _Batch) -> Awaitable[None]:
+        disk = self._replica.watched_disk
+        if not batch.writes:
+            return (disk.write_zeros if batch.flags & _ALLOCATE else disk.unmap)(*batch.extents[0])
+        if batch.flags & _ATOMIC:
+            return disk.write_atomic(*batch.writes[0])
+        return disk.write(batch.writes, fua=batch.flags & _FUA != 0)
 
     async def check_fence_level(self) -> None:
         """Wait for any tiebreak, then raise an exception if the fence level or the peer's takeover blocks writes."""
@@ -436,7 +466,7 @@ class PrimaryVolume:
         Regions that another task has already copied are left alone. Return the offsets of the unreadable blocks.
         """
         replica, dirty = self._replica, self._replica.dirty
-        held = await replica.range_lock.acquire_exclusive(run.start * REGION_BYTES, run.stop * REGION_BYTES)
+        held = await replica.range_lock.acquire(run.start * REGION_BYTES, len(run) * REGION_BYTES)
         try:
             missing = [region for region in run if dirty.is_out_of_sync(region)]
             if is_comparing(replica):
@@ -490,3 +520,23 @@ class PrimaryVolume:
             else:
                 await replica.volume.write(start + run.start, data[: len(run)])
                 data = data[len(run) :]
+
+
+def describe_mirror_failure(reply: Frame | LinkDown, sites: SiteNames) -> str:
+    """Return the reason why a mirrored write failed at the peer, or "" if it succeeded."""
+    if not isinstance(reply, Frame):
+        return str(reply) or "the replication link went down"  # some connection errors have no message
+    return "" if reply.flags == _DONE else f"{sites.peer} failed a mirrored write ({reply.answer_name})"
+
+
+def _list_regions(extents: Extents) -> Collection[int]:
+    """Return the regions that ``extents`` touch, possibly with duplicates."""
+    if len(extents) == 1:  # an unmap can have millions of regions
+        ((offset, length),) = extents
+        return range(offset // REGION_BYTES, (offset + length - 1) // REGION_BYTES + 1)
+    regions: list[int] = []
+    for offset, length in extents:
+        regions.append(region := offset // REGION_BYTES)
+        if offset + length > (region + 1) * REGION_BYTES:
+            regions += range(region + 1, (offset + length - 1) // REGION_BYTES + 1)
+    return regions

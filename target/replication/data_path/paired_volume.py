@@ -4,23 +4,34 @@ While the pair is in SMPL, commands go directly to the local volume.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from typing import TypeVar, cast
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import AtomicVolume, Buffer, DirectVolume, Extent, FileRange, InTransition, VectoredVolume
+from storage_model.volume import (
+    AtomicVolume,
+    Buffer,
+    DirectVolume,
+    Extent,
+    FileRange,
+    InTransition,
+    VectoredVolume,
+    Writes,
+)
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.data_path.host_access import check_read, check_write
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.read_batch import ReadBatches
 from target.replication.data_path.s_vol import SecondaryVolume
 from target.replication.replica.replica import Replica
+from target.runtime import eager
+from target.runtime.background_tasks import RunningTasks
 from target.snapshots.snapshot_volume import has_snapshots
 from target.volumes.zeroing import write_zeros
 
 T = TypeVar("T")
+_SMPL, _P_VOL = PairRole.SMPL, PairRole.P_VOL  # enum lookups are slow in Python 3.11
 
 
 class PairedVolume:
@@ -35,7 +46,7 @@ class PairedVolume:
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         if isinstance(replica.volume, VectoredVolume):
             self._vectored = replica.volume
-            self.readv_now, self.writev_now = self._readv_now, self._writev_now
+            self.readv_now = self._readv_now
         if replica.identity.has_atomic_writes:
             self.write_atomic = self._write_atomic
             self.erase_atomic_journal = cast(AtomicVolume, replica.volume).erase_atomic_journal
@@ -45,6 +56,7 @@ class PairedVolume:
         self._confirmed_reads = ConfirmedReads(replica)
         self._read_batches = ReadBatches(replica, self._confirmed_reads, self._atomic_writes, self._read_again)
         self.block_length = replica.volume.block_length
+        self._tasks = RunningTasks()
 
     @property
     def size_bytes(self) -> int:
@@ -60,7 +72,8 @@ class PairedVolume:
         data = self._direct.read_now(offset_bytes, length_bytes)
         return (
             data
-            if self._replica.can_read_locally or self._confirmed_reads.is_covered_by_lease(offset_bytes, length_bytes)
+            if self._replica.can_read_locally
+            or self._confirmed_reads.is_covered_by_lease([(offset_bytes, length_bytes)])
             else None
         )
 
@@ -70,30 +83,16 @@ class PairedVolume:
             return None
         return self._direct.file_range_now(offset_bytes, length_bytes)
 
-    def can_write_now(self, offset_bytes: int, data: Buffer) -> bool:
-        """Return True if this write can be done at once, without blocking, by :meth:`write_now`.
-
-        Only an unpaired (SMPL) volume qualifies. Writes to a paired volume may have to wait for the peer or for a save
-        of the dirty bitmap.
-        """
-        replica = self._replica
-        if (
-            self._direct is None
-            or replica.role is not PairRole.SMPL
-            or replica.host_gate.close_count
-            or not replica.is_stable
-        ):
+    def write_now(self, writes: Writes) -> bool:
+        """Write without blocking. Only an unpaired (SMPL) volume with no pair change in progress can do that."""
+        replica, gate = self._replica, self._replica.host_gate
+        if replica.role is not _SMPL or self._direct is None or gate.close_count or not replica.is_stable:
             return False
-        return self._direct.can_write_now(offset_bytes, data)
-
-    def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        """Write to the unpaired local volume without blocking. :meth:`can_write_now` must have returned True."""
-        assert self._direct is not None
-        self._replica.host_gate.enter_nowait()
+        gate.enter_nowait()
         try:
-            self._direct.write_now(offset_bytes, data)
+            return self._direct.write_now(writes)
         finally:
-            self._replica.host_gate.leave()
+            gate.leave()
 
     def _readv_now(self, offset_bytes: int, buffers: list[memoryview]) -> bool:
         """Read into several buffers without blocking. Return False if the read would block or the data may be stale."""
@@ -104,23 +103,7 @@ class PairedVolume:
             return self._vectored.readv_now(offset_bytes, buffers)
         if not replica.can_read_by_lease or not self._vectored.readv_now(offset_bytes, buffers):
             return False
-        return self._confirmed_reads.is_covered_by_lease(
-            offset_bytes, len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers))
-        )
-
-    def _writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        """Write several buffers without blocking. Return False if that is not possible.
-
-        Only an unpaired (SMPL) volume with no pair change in progress can be written this way.
-        """
-        replica = self._replica
-        if replica.role is not PairRole.SMPL or replica.host_gate.close_count or not replica.is_stable:
-            return False
-        replica.host_gate.enter_nowait()
-        try:
-            return self._vectored.writev_now(offset_bytes, parts)
-        finally:
-            replica.host_gate.leave()
+        return self._confirmed_reads.is_covered_by_lease([(offset_bytes, sum(map(len, buffers)))])
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a byte range in any pair state, waiting for the peer if necessary.
@@ -173,16 +156,8 @@ class PairedVolume:
 
     def submit_flush(self, done: Callable[[Exception | None], None]) -> bool:
         """Start :meth:`flush`, and pass None or its exception to ``done``."""
-        self._primary.spawn(self._flush_and_report(done))
+        eager.run(self.flush(), self._tasks, done)
         return True
-
-    async def _flush_and_report(self, done: Callable[[Exception | None], None]) -> None:
-        error = None
-        try:
-            await self.flush()
-        except Exception as raised:
-            error = raised
-        self._replica.link.call_soon(partial(done, error))
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         """Write ``data`` on the general path. While the pair is mirroring, return only when both replicas have it."""
@@ -262,7 +237,7 @@ class PairedVolume:
         replica = self._replica
         await replica.host_gate.enter()  # the peer would reject a flush from a past epoch
         try:
-            if replica.role is PairRole.P_VOL:
+            if replica.role is _P_VOL:
                 await self._primary.flush()
             elif replica.role is PairRole.S_VOL and not replica.record.is_s_vol_writable:
                 await self._secondary.flush()

@@ -54,7 +54,7 @@ class ReadBatches:
             return False
         if not (replica.is_active_active or replica.can_read_locally) or not self._is_disk_readable():
             return False
-        if self._needs_range_lock() and self._overlaps_write(extents):
+        if self._needs_range_lock() and not replica.range_lock.is_free(extents):
             return False
         read_now = self._direct.read_now
         results = [read_now(offset, length) for offset, length in extents]
@@ -72,18 +72,13 @@ class ReadBatches:
         """Return True if the local replica can have data that the peer lacks, and that a takeover would discard."""
         return self._replica.is_active_active and self._replica.role is PairRole.P_VOL
 
-    def _overlaps_write(self, extents: Sequence[tuple[int, int]]) -> bool:
-        lock = self._replica.range_lock
-        return bool(lock.exclusive) and not all(lock.is_free(offset, offset + length) for offset, length in extents)
-
     def _read_uncached(self, batch: _Batch, missing: list[int]) -> bool:
         """Start to read the ``missing`` extents from the disk, under the range lock and the disk watchdog."""
         watchdog, lock = self._replica.watched_disk, self._replica.range_lock
         extents = [batch.extents[index] for index in missing]
 
         def finish(result: Sequence[Buffer] | Exception) -> None:
-            for each in held:
-                lock.release(each)
+            lock.release(locked)
             self._on_disk_read(batch, missing, result)
 
         def on_read(result: Sequence[Buffer] | Exception) -> None:
@@ -91,11 +86,13 @@ class ReadBatches:
             if not io.has_timed_out:
                 finish(result)
 
-        if self._batch_volume is None or watchdog.is_stalled or not self._batch_volume.submit_reads(extents, on_read):
+        locked = list(dict.fromkeys(extents)) if self._needs_range_lock() else ()
+        if self._batch_volume is None or watchdog.is_stalled or not lock.try_acquire(locked):
+            return False
+        if not self._batch_volume.submit_reads(extents, on_read):
+            lock.release(locked)
             return False
         io = watchdog.begin_io(finish)
-        locked = extents if self._needs_range_lock() else ()
-        held = [lock.acquire_shared_nowait(offset, offset + length) for offset, length in locked]
         return True
 
     def _on_disk_read(self, batch: _Batch, missing: list[int], result: Sequence[Buffer] | Exception) -> None:
@@ -115,9 +112,7 @@ class ReadBatches:
     def _confirm(self, batch: _Batch) -> None:
         """Complete a batch whose data has been read, once it is certain that the peer has not taken over."""
         replica, reads = self._replica, self._confirmed_reads
-        if replica.can_read_locally or (
-            replica.can_read_by_lease and all(reads.is_covered_by_lease(*extent) for extent in batch.extents)
-        ):
+        if replica.can_read_locally or (replica.can_read_by_lease and reads.is_covered_by_lease(batch.extents)):
             replica.link.call_soon(partial(self._on_confirmed, batch, True))
         else:
             reads.confirm(batch.extents, partial(self._on_confirmed, batch))

@@ -11,7 +11,7 @@ from typing import Final
 from storage_model.pair.states import PairRole
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import Buffer, InTransition, VolumeError
-from target.replication.data_path.write_batch import describe_mirror_failure
+from target.replication.data_path.p_vol import describe_mirror_failure
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
 
@@ -92,7 +92,7 @@ class ReadRepair:
             return
         replica.host_gate.enter_nowait()
         try:
-            await replica.watched_disk.write(offset_bytes, data)
+            await replica.watched_disk.write([(offset_bytes, data)])
         except VolumeError as error:
             await replica.handle_disk_error(error)
         finally:
@@ -115,7 +115,7 @@ class ReadRepair:
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
         replica.host_gate.enter_nowait()
         try:
-            held = await replica.range_lock.acquire_exclusive(offset, offset + length)
+            held = await replica.range_lock.acquire(offset, length)
             try:
                 data = await replica.watched_disk.read(offset, length)
                 if not (offset | length) & _PAGE_OFFSET_MASK:

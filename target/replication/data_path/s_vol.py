@@ -2,9 +2,10 @@
 
 import logging
 from asyncio import Lock
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
+from operator import not_
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -21,7 +22,7 @@ from storage_model.protocol.link_frames import (
     WriteFlag,
     decode_writes,
 )
-from storage_model.volume import Buffer, DirectVolume, InTransition, MediumFailure, SpaceExhausted, VolumeError
+from storage_model.volume import Buffer, DirectVolume, InTransition, MediumFailure, SpaceExhausted, VolumeError, Writes
 from target.replication.data_path.atomic_writes import AtomicWrites
 from target.replication.data_path.comparison import answer_digests
 from target.replication.data_path.forwarded_writes import ForwardedWrites
@@ -32,7 +33,6 @@ from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES, MAX_FLUSH
 from target.replication.data_path.read_repair import ReadRepair
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
-from target.runtime.background_tasks import gather_all
 from target.runtime.batching import Batcher
 from target.snapshots.snapshot_volume import has_snapshots
 from target.volumes.zeroing import write_zeros
@@ -60,7 +60,7 @@ class SecondaryVolume:
         self._replica = replica
         self._source_flush_lock = Lock()
         self._flushed_epoch = -1
-        self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES)
+        self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_)
         self.is_stalled = False
         """True from the time a replicated write is reported to the peer as stalled until all such I/O has completed."""
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
@@ -88,11 +88,8 @@ class SecondaryVolume:
         replica.peer_gate.enter_nowait()
         replica.saving.clean.begin_write()
         try:
-            for write in self._decode_writes(frame):
-                for piece in _split_write(*write):
-                    if not direct.can_write_now(*piece):
-                        return False
-                    direct.write_now(*piece)
+            if not direct.write_now(self._decode_writes(frame)):
+                return False
             if frame.type is _FORWARDED:
                 self.forwarded_writes.on_applied(frame)
         except (VolumeError, RemoteProtocolError):
@@ -129,7 +126,8 @@ class SecondaryVolume:
     def _decode_writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
         """Return the offset and data of each write in a WRITE, WRITES or FORWARDED frame.
 
-        Raises MediumFailure if a write is empty, has the wrong length or extends beyond the volume.
+        Large writes are split, unless they have flags. Raises MediumFailure if a write is empty, has the wrong length
+        or extends beyond the volume.
         """
         payload, size_bytes = frame.payload, self._replica.volume.size_bytes
         writes: Sequence[tuple[int, Buffer]]
@@ -143,13 +141,15 @@ class SecondaryVolume:
             raise MediumFailure(
                 f"WRITE of {frame.length_bytes} bytes is malformed: its payload has {len(payload)} bytes"
             )
+        has_large_write = False
         for offset, data in writes:
-            if not len(data) or offset + len(data) > size_bytes:
+            has_large_write = (length := len(data)) > _MAX_INLINE_WRITE_BYTES or has_large_write
+            if not length or offset + length > size_bytes:
                 raise MediumFailure(
                     f"{frame.type.name} of {len(data)} bytes at offset {offset} is empty or out of range: the volume"
                     f" has {size_bytes} bytes"
                 )
-        return writes
+        return _split_writes(writes) if has_large_write and not frame.flags else writes
 
     async def receive(self, frame: Frame) -> Frame:
         """Execute a data-path frame on the general path and return the reply. The caller sets its request number.
@@ -253,7 +253,7 @@ class SecondaryVolume:
             await self.atomic_writes.apply(*self._decode_writes(frame)[0])
             return
         if frame.type in (_WRITES, _FORWARDED) or (frame.type is FrameType.WRITE and not frame.flags & _ZEROS):
-            await gather_all(self._write(offset, data, fua=fua) for offset, data in self._decode_writes(frame))
+            await self._replica.watched_disk.write_all(self._decode_writes(frame), fua=fua)  # the link times it out
             if frame.type is _FORWARDED:
                 # BatchVolume callbacks must run outside any task.
                 self._replica.link.call_soon(partial(self.forwarded_writes.on_applied, frame))
@@ -321,13 +321,6 @@ class SecondaryVolume:
             if self._flushed_epoch != epoch:
                 await self._replica.volume.flush()
                 self._flushed_epoch = epoch
-
-    async def _write(self, offset_bytes: int, data: Buffer, *, fua: bool) -> None:
-        if fua or len(data) <= _MAX_INLINE_WRITE_BYTES:
-            await self._replica.volume.write(offset_bytes, data, fua=fua)
-            return
-        for start, piece in _split_write(offset_bytes, data):
-            await self._replica.volume.write(start, piece)
 
     async def _apply_state(self, state: PairState, epoch: int) -> bool:
         """Change the S-VOL to the pair state that the P-VOL's array has announced: COPY, PAIR or PSUE.
@@ -407,12 +400,10 @@ class SecondaryVolume:
             await replica.volume.write(offset_bytes, data, fua=fua)
 
 
-def _split_write(offset_bytes: int, data: Buffer) -> Iterable[tuple[int, Buffer]]:
-    """Split a write into pieces of at most ``_MAX_INLINE_WRITE_BYTES``, and return the offset and data of each."""
-    if len(data) <= _MAX_INLINE_WRITE_BYTES:
-        return ((offset_bytes, data),)
-    view = memoryview(data)
-    return (
-        (offset_bytes + at, view[at : at + _MAX_INLINE_WRITE_BYTES])
-        for at in range(0, len(view), _MAX_INLINE_WRITE_BYTES)
-    )
+def _split_writes(writes: Writes) -> Writes:
+    """Split each write into pieces of at most ``_MAX_INLINE_WRITE_BYTES``."""
+    return [
+        (offset + at, memoryview(data)[at : at + _MAX_INLINE_WRITE_BYTES])
+        for offset, data in writes
+        for at in range(0, len(data), _MAX_INLINE_WRITE_BYTES)
+    ]

@@ -6,15 +6,27 @@ regions stay dirty and all new I/O is rejected until it has completed.
 """
 
 import logging
-from asyncio import Future, Task, create_task
+from asyncio import create_task
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast
 
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
 from storage_model.site_names import SiteNames
-from storage_model.volume import AtomicVolume, Buffer, CachedVolume, Extent, InTransition, Volume
-from target.runtime.background_tasks import BackgroundTasks
+from storage_model.volume import (
+    AtomicVolume,
+    BatchVolume,
+    Buffer,
+    CachedVolume,
+    DirectVolume,
+    Extent,
+    InTransition,
+    Volume,
+    Writes,
+)
+from target.runtime import eager
+from target.runtime.background_tasks import BackgroundTasks, gather_all
+from target.runtime.eager import EagerFuture
 from target.volumes.zeroing import write_zeros
 
 log = logging.getLogger("pairvol.pair")
@@ -98,9 +110,9 @@ class WatchedIo:
 class DiskWatchdog:
     """A wrapper around ``volume`` that fails disk I/O with DiskStalled if it takes too long.
 
-    If ``watched`` is False, I/O is passed through without a timeout. ``may_fail`` returns whether the pair can
-    currently continue without this disk; if it cannot, overdue I/O keeps waiting. The ``failed`` callback is run after
-    a timeout. The I/O methods also raise the errors of ``Volume``.
+    ``may_fail`` returns whether the pair can currently continue without this disk; if it cannot, overdue I/O keeps
+    waiting. Pass ``watched=False`` if it never can, which saves a task for each read. The ``failed`` callback is run
+    after a timeout. The I/O methods also raise the errors of ``Volume``.
     """
 
     def __init__(
@@ -112,6 +124,7 @@ class DiskWatchdog:
         failed: Callable[[DiskStalled], Coroutine[Any, Any, None]],
         on_recovered: Callable[[], None] = lambda: None,
         *,
+        call_soon: Callable[[Callable[[], None]], None] = eager.call_soon,
         watched: bool,
     ) -> None:
         self.on_recovered = on_recovered
@@ -119,11 +132,13 @@ class DiskWatchdog:
         self._name = name
         self._sites = sites
         self._volume = volume
+        self._direct = volume if isinstance(volume, DirectVolume) else None
+        self._batch_volume = volume if isinstance(volume, BatchVolume) else None
+        self._call_soon = call_soon
         self._can_fail_over = may_fail
         self._on_stalled = failed
         self._is_enabled = watched
         self._tasks = BackgroundTasks(f"pair {name}")
-        self._operations: set[Task[Any]] = set()
         self._ticks = 0
         self._in_flight: set[WatchedIo] = set()
         self._timed_out_count = 0  # abandoned operations that have not completed yet
@@ -192,9 +207,39 @@ class DiskWatchdog:
         """Read from the volume, with a timeout."""
         return self._run_with_timeout(self._volume.read(offset_bytes, length_bytes))
 
-    def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> Awaitable[None]:
-        """Write to the volume, with a timeout."""
-        return self._run_with_timeout(self._volume.write(offset_bytes, data, fua=fua))
+    def write(self, writes: Writes, *, fua: bool = False) -> Awaitable[None]:
+        """Apply ``writes``, which must not overlap, with a timeout. After an error, any of them may have been applied.
+
+        They run in a callback of their own, so that a stalled disk does not block the caller.
+        """
+        result: EagerFuture[None] = EagerFuture()
+        self._call_soon(partial(self._start_writes, writes, fua, result))
+        return result
+
+    def _start_writes(self, writes: Writes, fua: bool, result: EagerFuture[None]) -> None:
+        if (io := self._watch(result, DISK_IO_TIMEOUT_TICKS)) is None:
+            return
+        try:
+            is_written = not fua and self._direct is not None and self._direct.write_now(writes)
+        except Exception as error:  # a bug must not leave the commands waiting
+            self._on_io_done(io, result, error)
+            return
+        if is_written or io.has_timed_out:
+            self._on_io_done(io, result, None)
+        else:
+            self._tasks.add(
+                create_task(eager.report(self.write_all(writes, fua=fua), partial(self._on_io_done, io, result)))
+            )
+
+    async def write_all(self, writes: Writes, *, fua: bool) -> None:
+        """Apply ``writes`` concurrently and without a timeout. Raise the first error after all have ended."""
+        result: EagerFuture[None] = EagerFuture()
+        if self._batch_volume is not None and self._batch_volume.submit_writes(writes, result.complete, fua=fua):
+            await result
+        elif len(writes) == 1:
+            await self._volume.write(*writes[0], fua=fua)
+        else:
+            await gather_all(self._volume.write(offset, data, fua=fua) for offset, data in writes)
 
     def write_atomic(self, offset_bytes: int, data: Buffer) -> Awaitable[None]:
         """Write atomically to the volume, which must be an ``AtomicVolume``, with a timeout."""
@@ -202,7 +247,10 @@ class DiskWatchdog:
 
     def flush(self) -> Awaitable[None]:
         """Flush the volume, with the longer timeout for flushes."""
-        return self._run_with_timeout(self._volume.flush(), DISK_FLUSH_TIMEOUT_TICKS)
+        result: EagerFuture[None] = EagerFuture()
+        if io := self._watch(result, DISK_FLUSH_TIMEOUT_TICKS):  # no task is needed, because a flush never blocks
+            eager.run(self._volume.flush(), self._tasks, partial(self._on_io_done, io, result))
+        return result
 
     def unmap(self, offset_bytes: int, length_bytes: int) -> Awaitable[None]:
         """Deallocate a byte range, with a timeout."""
@@ -216,33 +264,23 @@ class DiskWatchdog:
         """Return the allocation of a byte range, with a timeout."""
         return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes))
 
-    def _run_with_timeout(
-        self, operation: Coroutine[Any, Any, T], timeout_ticks: int = DISK_IO_TIMEOUT_TICKS
-    ) -> Awaitable[T]:
+    def _run_with_timeout(self, operation: Coroutine[Any, Any, T]) -> Awaitable[T]:
         if not self._is_enabled:
             return operation
-        result: Future[T] = Future()
-        if self._timed_out_count:
+        result: EagerFuture[T] = EagerFuture()
+        if io := self._watch(result, DISK_IO_TIMEOUT_TICKS):  # a separate task, because the disk may block it
+            self._tasks.add(create_task(eager.report(operation, partial(self._on_io_done, io, result))))
+        else:
             operation.close()
-            result.set_exception(DiskStalled("disk I/O is stalled"))
-            return result
-        io = self.begin_io(partial(_fail_future, result), timeout_ticks)
-        task = create_task(operation)  # a separate task, because the disk may block the task that runs it
-        self._operations.add(task)
-        task.add_done_callback(partial(self._on_io_done, io, result))
         return result
 
-    def _on_io_done(self, io: WatchedIo, result: "Future[T]", task: Task[T]) -> None:
-        self._operations.remove(task)
+    def _watch(self, result: EagerFuture[Any], timeout_ticks: int) -> WatchedIo | None:
+        """Start a timeout that fails ``result``. If the disk is stalled already, fail it now and return None."""
+        if not self._timed_out_count:
+            return self.begin_io(result.complete, timeout_ticks)
+        result.complete(DiskStalled("disk I/O is stalled"))
+        return None
+
+    def _on_io_done(self, io: WatchedIo, result: EagerFuture[T], outcome: T | Exception) -> None:
         self.end_io(io)
-        if task.cancelled():  # the array is shutting down
-            result.cancel()
-        elif error := task.exception():
-            _fail_future(result, error)
-        elif not result.done():
-            result.set_result(task.result())
-
-
-def _fail_future(result: "Future[Any]", error: BaseException) -> None:
-    if not result.done():  # the waiter may have been cancelled
-        result.set_exception(error)
+        result.complete(outcome)

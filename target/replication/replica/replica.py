@@ -37,6 +37,7 @@ from storage_model.volume import Buffer, InTransition, Volume, VolumeError
 from target.replication.link.interface import LinkDown, ReplicationLink
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.disk_health import DiskHealth, DiskWatchdog
+from target.replication.replica.extent_lock import ExtentLock
 from target.replication.replica.owner_nexus import OwnerNexus, UnitNexuses
 from target.replication.replica.peer_state import PeerState
 from target.replication.replica.save_state import SaveState
@@ -44,7 +45,6 @@ from target.replication.replica.throttle import CopyControl, Throttle
 from target.replication.replica.unreadable import UnreadableBlocks
 from target.replication.replica.write_gate import WriteGate
 from target.runtime.change_signal import ChangeSignal
-from target.scsi.unit.block_range_lock import BlockRangeLock
 
 log = logging.getLogger("pairvol.pair")
 
@@ -147,6 +147,7 @@ class Replica:
             lambda: self.is_failover_ready or self.is_stretched_s_vol,
             self.handle_disk_error,
             lambda: group.on_disk_recovered(self),
+            call_soon=link.call_soon,
             watched=identity.is_stretched,
         )
         """The local volume, wrapped so that stalled I/O of a stretched pair times out.
@@ -169,7 +170,7 @@ class Replica:
 
         Such I/O can still be in flight after its connection has closed.
         """
-        self.range_lock = BlockRangeLock()
+        self.range_lock = ExtentLock()
         self.set_record(record)
         group.add(self)
 

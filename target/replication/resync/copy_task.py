@@ -170,7 +170,7 @@ class CopyTask:
             try:
                 if replica.state is not PairState.COPY:
                     return
-                held = await replica.range_lock.acquire_exclusive(start, end)
+                held = await replica.range_lock.acquire(start, end - start)
                 try:
                     holes, start = await find_common_holes(replica, replica.volume, start, end)
                     for low, high in holes:
@@ -242,8 +242,8 @@ class CopyTask:
         replica = self._replica
         await self._enter_gate()
         try:
-            held = await replica.range_lock.acquire_exclusive(
-                regions[0] * REGION_BYTES, (regions[-1] + 1) * REGION_BYTES
+            held = await replica.range_lock.acquire(
+                regions[0] * REGION_BYTES, (regions[-1] + 1 - regions[0]) * REGION_BYTES
             )
             try:
                 regions = list(filter(replica.dirty.is_out_of_sync, regions))  # a host may have fetched some
@@ -466,7 +466,7 @@ class CopyTask:
             self._count_unflushed(len(chunk))
             return
         skipped: list[int] = []
-        held = await replica.range_lock.acquire_exclusive(start, start + length)
+        held = await replica.range_lock.acquire(start, length)
         was_hole = hole
         try:
             if hole and not await is_hole(replica.volume, start, length):

@@ -130,8 +130,7 @@ class VerifyTask:
         replica = self._replica
         async with self._in_gate():
             start, end = regions.start * REGION_BYTES, min(regions.stop * REGION_BYTES, replica.size_bytes)
-            held = replica.range_lock.try_acquire_exclusive(start, end)
-            if held is None:
+            if not replica.range_lock.try_acquire(held := [(start, end - start)]):
                 return False
             try:
                 await self._compare_locked(regions, start, end)

@@ -10,7 +10,7 @@ from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import FUA, cdb_length, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer
+from storage_model.volume import Buffer, NotStarted
 from target.runtime.completion import Completion
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import (
@@ -29,6 +29,7 @@ MAX_VOLUME_WRITE_BYTES: Final = 4 << 20
 """Maximum size of one volume write. A replicated write must fit into one frame of the replication link."""
 
 _GOOD: Final = ScsiStatus.GOOD
+_BUSY_OUTCOME: Final = TaskOutcome(ScsiStatus.BUSY)
 _PROTECT: Final = 0xE0
 _TRANSFER_LENGTH_BYTE = {6: 4, 10: 7, 12: 6, 16: 10}
 
@@ -243,14 +244,19 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     if len(data) != length:
         return write_bytes(lu, context.task, lba, get_data_out(context, length), length, fua=fua)
     if 0 < length <= MAX_VOLUME_WRITE_BYTES and not (lu.range_lock.exclusive or context.task.is_aborted):
-        outcome = TaskOutcome(_GOOD, b"", b"", length)
-        if direct is not None and not fua and direct.can_write_now(offset, data):
-            direct.write_now(offset, data)  # no range lock is needed, because no other command runs meanwhile
-            return outcome
+        outcome, writes = TaskOutcome(_GOOD, b"", b"", length), [(offset, data)]
+        if direct is not None and not fua and direct.write_now(writes):
+            return outcome  # no range lock was needed, because no other command ran meanwhile
+        if lu.range_lock.exclusive:  # the write has stalled and failed, and those commands are waiting for this one
+            return _BUSY_OUTCOME
         completion: Completion[TaskOutcome] = Completion()
-        if lu.submit_writes([(offset, data)], lambda error: completion.complete(error or outcome), fua=fua):
+        if lu.submit_writes(writes, partial(_on_write_done, completion, outcome), fua=fua):
             return completion
     return write_blocks(lu, context.task, lba, data, length, fua=fua)
+
+
+def _on_write_done(completion: Completion[TaskOutcome], outcome: TaskOutcome, error: Exception | None) -> None:
+    completion.complete(_BUSY_OUTCOME if isinstance(error, NotStarted) else error or outcome)
 
 
 async def write_and_verify(context: CommandContext) -> TaskOutcome:

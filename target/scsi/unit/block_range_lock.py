@@ -68,21 +68,6 @@ class BlockRangeLock:
             raise
         return requested
 
-    def try_acquire_exclusive(self, first: int, end: int) -> BlockRange | None:
-        """Lock a range exclusively if it is free. Return None if the caller would have to wait."""
-        if not self.is_free(first, end):
-            return None
-        requested = BlockRange(first, end, True)
-        self.exclusive.append(requested)
-        return requested
-
-    def is_free(self, first: int, end: int) -> bool:
-        """Return True if no locked range, shared or exclusive, overlaps the given blocks."""
-        for held in self.exclusive:
-            if first < held.end and held.first < end:
-                return False
-        return not (self._shared and self._find_overlapping(first, end))
-
     def _find_overlapping(self, first: int, end: int) -> list[BlockRange]:
         overlapping = [held for held in self.exclusive if first < held.end and held.first < end]
         if self._shared:

@@ -157,6 +157,11 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """True while :meth:`check_current` and :meth:`access_status` admit every command."""
         ...
 
+    @property
+    def confirms_reads(self) -> bool:
+        """True while no read can complete before the peer has confirmed it."""
+        ...
+
     def check_current(self, access: MediumAccess) -> None:
         """Raise a path failure (``CheckCondition`` or ``VolumeError``) if the local replica is known to be stale."""
         ...
@@ -419,7 +424,12 @@ class LogicalUnit:
 
     def lock_span(self, writes: Sequence[tuple[int, Buffer]]) -> BlockRange:
         """Take one shared range lock that spans all ``writes``. The LU must have no exclusive range lock."""
-        first, end = min([offset for offset, _ in writes]), max([offset + len(data) for offset, data in writes])
+        first, end = writes[0][0], 0
+        for offset, data in writes:  # min() and max() would take twice as long
+            if offset < first:
+                first = offset
+            if (offset := offset + len(data)) > end:
+                end = offset
         return self.range_lock.acquire_shared_nowait(first // self.block_length, end // self.block_length)
 
     def end_task(self, task: ScsiTask) -> None:

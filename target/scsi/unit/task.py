@@ -108,3 +108,9 @@ class TaskBatch(Protocol):
 
 TaskResult: TypeAlias = TaskOutcome | Completion[TaskOutcome] | Coroutine[Any, Any, TaskOutcome]
 """The outcome of a command that completed synchronously, or an awaitable for the outcome."""
+
+
+class StartWrites(Protocol):
+    """``BatchVolume.submit_writes``, bound to its writes."""
+
+    def __call__(self, done: Callable[[Exception | None], None], /, *, fua: bool) -> bool: ...

@@ -97,7 +97,7 @@ async def test_pair_is_added_only_after_in_flight_writes_complete(
         await write(volume, offset_bytes, data, fua=fua)
 
     monkeypatch.setattr(FileVolume, "write", slowly)
-    monkeypatch.setattr(FileVolume, "can_write_now", lambda *_: False)
+    monkeypatch.setattr(FileVolume, "write_now", lambda *_: False)
     monkeypatch.setattr(served_volume, "DRAIN_TIMEOUT_SECONDS", 0.05)
     await register(array)  # clears the unit attention
     await register(array, key=0)

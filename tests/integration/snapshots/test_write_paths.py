@@ -21,14 +21,12 @@ Write = Callable[[Any], Awaitable[object]]
 
 
 async def write_now(volume: Any) -> None:
-    if volume.can_write_now(0, NEW):
-        volume.write_now(0, NEW)
-    else:
+    if not volume.write_now([(0, NEW)]):
         await volume.write(0, NEW)
 
 
-async def writev_now(volume: Any) -> None:
-    if not volume.writev_now(0, [memoryview(NEW)[:512], memoryview(NEW)[512:]]):
+async def write_batch_now(volume: Any) -> None:
+    if not volume.write_now([(0, NEW[:512]), (512, NEW[512:])]):
         await volume.write(0, NEW)
 
 
@@ -42,7 +40,7 @@ async def submit_writes(volume: Any) -> None:
 
 WRITES: dict[str, Write] = {
     "write_now": write_now,
-    "writev_now": writev_now,
+    "write_batch_now": write_batch_now,
     "submit_writes": submit_writes,
     "large": lambda volume: volume.write(0, NEW * 128),
     "large FUA": lambda volume: volume.write(0, NEW * 128, fua=True),
@@ -82,7 +80,7 @@ def test_old_data_is_copied_first(tmp_path: Path, write: Write) -> None:
             number = await array.snapshots.create(["v"], "v", "s")
             await write(volume)
             assert (await volume.read(0, len(NEW)), await read_snapshot(array, number)) == (NEW, OLD)
-            assert volume.can_write_now(4096, NEW) and not volume.can_write_now(SIZE_BYTES - 4096, NEW)
+            assert volume.write_now([(4096, NEW)]) and not volume.write_now([(4096, NEW), (SIZE_BYTES - 4096, NEW)])
 
     handoff_loop.run(main)
 

@@ -408,3 +408,7 @@ class Site:
     def stored(self, lba: int) -> str:
         """Return the text that the backing store holds at ``lba``."""
         return self.disk.volume.contents(lba * BLOCK, BLOCK).rstrip(b"\0").decode()
+
+
+def has_locked_range(replica: Replica) -> bool:
+    return not replica.range_lock.is_free([(0, replica.volume.size_bytes)])

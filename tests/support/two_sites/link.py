@@ -12,6 +12,7 @@ from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import LinkScheduler
+from target.runtime.eager import EagerFuture
 
 Condition = Callable[[Frame], bool]
 
@@ -146,8 +147,8 @@ class LinkEnd:
         return self._wire.up
 
     def request(self, frame: Frame) -> asyncio.Future[Frame]:
-        future: asyncio.Future[Frame] = asyncio.Future()
-        self.send_request(frame, partial(_resolve, future))
+        future: EagerFuture[Frame] = EagerFuture()
+        self.send_request(frame, future.complete)
         return future
 
     def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
@@ -186,16 +187,6 @@ class LinkEnd:
         sent, self._sent = self._sent, {}
         for on_reply in sent.values():
             self.call_soon(partial(on_reply, LinkDown("the wire is cut")))
-
-
-def _resolve(future: asyncio.Future[Frame], reply: Frame | LinkDown) -> None:
-    if future.done():
-        return
-    if isinstance(reply, Frame):
-        future.set_result(reply)
-    else:
-        future.set_exception(reply)
-        future.exception()
 
 
 def is_type(kind: FrameType) -> Condition:

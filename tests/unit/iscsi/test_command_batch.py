@@ -1,5 +1,6 @@
 """Deferred fast-path commands are submitted and completed in batches, but remain individual SCSI tasks."""
 
+import asyncio
 import random
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -204,7 +205,8 @@ async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool,
         at_once = await host.receive_many(3)
         assert [pdu.itt for pdu in at_once] == [pdu.itt for pdu in cached]
         assert volume.batches == [("read", 3 * PAGE), ("write", 3 * PAGE), ("FUA", 3 * BLOCK), ("flush", 0)]
-        assert isinstance(at_once[0], DataInPdu) and at_once[0].max_cmd_sn - at_once[0].exp_cmd_sn == 127 - 12
+        next_cmd_sn = deferred[-1].cmd_sn + 1
+        assert isinstance(at_once[-1], DataInPdu) and at_once[-1].max_cmd_sn - next_cmd_sn == 127 - 12
         volume.complete()
         answers = responses_by_itt(at_once + await host.receive_many(12))
         for command in cached + deferred:
@@ -288,3 +290,14 @@ async def test_retried_commands_are_counted_once(host: Host) -> None:
     (await start_slow_reads(host)).complete(NotStarted("slow disk"))
     await host.receive_many(2)
     assert (statistics.reads.commands, statistics.reads.total_bytes) == (2, 2 * PAGE)
+
+
+async def test_general_path_write_that_the_volume_has_not_executed_gets_busy(tmp_path: Path) -> None:
+    async with session(tmp_path / "v", GeneralPathServer, volume_class=MirroredVolume) as host:
+        volume = mirrored(host, is_stalled=True)
+        host.send(host.writes(0, bytes(PAGE)))
+        await wait_until(lambda: volume.batches, what="the write")
+        done, _ = volume._waiting.pop()
+        asyncio.get_running_loop().call_soon(done, NotStarted())
+        answer = await host.receive()
+        assert isinstance(answer, ScsiResponsePdu) and answer.status == ScsiStatus.BUSY

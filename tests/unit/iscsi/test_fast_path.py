@@ -1,6 +1,7 @@
 """The iSCSI fast path: responses and volume contents must equal those of the general path for any command mix."""
 
 import asyncio
+import os
 import random
 import socket
 from collections.abc import Callable
@@ -21,7 +22,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import TaskAttribute, TaskFunction
-from storage_model.volume import Buffer
+from storage_model.volume import Buffer, Writes
 from target.iscsi.connection import Connection
 from target.iscsi.transport import PortalConnection
 from target.scsi.device_server import DeviceServer
@@ -163,6 +164,26 @@ def test_stalled_ordered_write_does_not_block_other_lus(
             ordered = replace(host.writes(0, bytes(PAGE)), attribute=TaskAttribute.ORDERED)
             host.send(host.writes(8, bytes(PAGE)), ordered, host.reads(0, lun=1))
             assert isinstance(await host.receive(), DataInPdu)
+            disk.thaw()
+            assert len(responses_by_itt(await host.receive_many(2))) == 2
+
+    run_on_array_loop(test)
+
+
+@SERVERS
+def test_stalled_write_that_fails_does_not_deadlock_with_compare_and_write(
+    server_class: type[DeviceServer], disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", server_class) as host:
+            disk.freeze(host.units[0])
+            stalling = os.pwrite
+            monkeypatch.setattr(os, "pwrite", lambda *arguments: stalling(*arguments) - 1)  # a short write
+            host.send(host.writes(0, bytes(PAGE)))
+            await wait_until(lambda: len(host.units[0].tasks) == 1, what="the write stalls")
+            monkeypatch.setattr(os, "pwrite", stalling)
+            host.send(host.command(bytes([0x89, *bytes(12), 1]), bytes(2 * BLOCK)))
+            await wait_until(lambda: host.units[0].range_lock.exclusive, what="COMPARE AND WRITE waits")
             disk.thaw()
             assert len(responses_by_itt(await host.receive_many(2))) == 2
 
@@ -330,11 +351,8 @@ class HalfCachedVolume(FileVolume):
     A miss lets later writes overtake the read, so all writes store the data that the volume already has.
     """
 
-    def writev_now(self, offset_bytes: int, parts: list[memoryview]) -> bool:
-        return super().writev_now(offset_bytes, [memoryview(CONTENT)[offset_bytes:][: sum(map(len, parts))]])
-
-    def write_now(self, offset_bytes: int, data: Buffer) -> None:
-        super().write_now(offset_bytes, CONTENT[offset_bytes : offset_bytes + len(data)])
+    def write_now(self, writes: Writes) -> bool:
+        return super().write_now([(offset, CONTENT[offset : offset + len(data)]) for offset, data in writes])
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await super().write(offset_bytes, CONTENT[offset_bytes : offset_bytes + len(data)], fua=fua)

@@ -113,7 +113,7 @@ async def test_no_write_blocks_a_plain_loop(cached_disk: None, tmp_path: Path, m
 
     volume = FileVolume.open(tmp_path / "v.img", 1 << 20, create=True)
     monkeypatch.setattr(os, "pwrite", recording_pwrite)
-    assert not volume.can_write_now(0, bytes(PAGE)) and not volume.writev_now(0, [memoryview(bytes(PAGE))])
+    assert not volume.write_now([(0, bytes(PAGE))])
     await volume.write(0, bytes(PAGE))
     await volume.close()
     assert len(threads) == 1 and threading.current_thread() not in threads
@@ -134,7 +134,7 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
             watchdog = DiskWatchdog("data", SiteNames(), volume, lambda: True, fail, watched=True)
             watchdog.on_recovered = recovered.set
             disk.freeze(host.units[0])
-            write = watchdog.write(0, bytes(PAGE))
+            write = watchdog.write([(0, bytes(PAGE))])
             await wait_until(lambda: volume.is_stalled, what="the report that a reload and a shutdown rely on")
             for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
                 watchdog.tick()

@@ -177,8 +177,7 @@ async def test_write_takes_a_thread_only_if_a_partly_written_page_is_not_cached(
 
     calls.replace("preadv", probe)
     data, is_inline = os.urandom(length), uncached_page not in partial_pages
-    assert disk.can_write_now(offset, data) is is_inline
-    assert disk.writev_now(offset, [memoryview(data)]) is is_inline
+    assert disk.write_now([(offset, data)]) is is_inline
     calls.take()
     await write_in_callback(disk, offset, data)
     assert [call for call in calls.take() if call[0] != "preadv"] == [("pwrite", is_inline)]

@@ -133,7 +133,7 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
     """The batch waits for a range lock on the P-VOL's general path, and for the disk on its fast path."""
     holder, rival = await register(pair.b, pair.a)
     locked_offset = 0 if obstacle == "range lock" else BLOCK
-    blocker = await pair.a.replica.range_lock.acquire_exclusive(locked_offset, locked_offset + BLOCK)
+    blocker = await pair.a.replica.range_lock.acquire(locked_offset, BLOCK)
     disk = pair.a.disk.volume
     if obstacle == "disk":
         disk.is_busy = True
@@ -160,7 +160,7 @@ async def test_preempt_and_abort_waits_for_all_pieces_of_a_long_forwarded_write(
     window, count = SendWindow(), 3 * MIN_WINDOW_BYTES // BLOCK
     window.piece_bytes = MIN_WINDOW_BYTES
     pair.b.array.link.scheduler.set_window(window)
-    blocker = await pair.a.replica.range_lock.acquire_exclusive(0, BLOCK)  # only the first piece waits
+    blocker = await pair.a.replica.range_lock.acquire(0, BLOCK)  # only the first piece waits
     writing = asyncio.create_task(holder.run(bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count))
     await pair.quiet()
     preempting = asyncio.create_task(rival.preempt(holder, action=PREEMPT_AND_ABORT))

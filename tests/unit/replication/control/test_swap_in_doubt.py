@@ -14,7 +14,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import MediumFailure
-from target.scsi.unit.block_range_lock import BlockRange
+from target.replication.replica.extent_lock import Extents
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Group, Pair, refusal
@@ -48,10 +48,10 @@ async def is_open(site: Site) -> bool:
         return False
 
 
-async def start_blocked_write(stage: Pair | Group, site: Site) -> tuple[BlockRange, "asyncio.Task[bool]"]:
+async def start_blocked_write(stage: Pair | Group, site: Site) -> tuple[Extents, "asyncio.Task[bool]"]:
     """Start a write that waits inside the gate. Return the range lock that blocks it, and its task."""
-    held = site.replica.range_lock.try_acquire_exclusive(0, 1 << 20)
-    assert held is not None
+    held = [(0, 1 << 20)]
+    assert site.replica.range_lock.try_acquire(held)
     writing = asyncio.create_task(site.write(6, "at A"))
     await stage.quiet()
     return held, writing
@@ -191,8 +191,8 @@ async def test_rejection_that_arrives_after_timeout_makes_s_vol_writable(pair: P
 
 async def test_rejection_keeps_s_vol_read_only_while_another_request_is_pending(pair: Pair) -> None:
     a, b = pair.a, pair.b
-    held = a.replica.range_lock.try_acquire_exclusive(0, 1 << 20)
-    assert held is not None
+    held = [(0, 1 << 20)]
+    assert a.replica.range_lock.try_acquire(held)
     async with a.replica.change_lock:
         refused = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC, expected_epoch=1)))
         waiting = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))

@@ -139,8 +139,8 @@ async def test_write_waiting_for_range_lock_makes_swap_fail_as_both_written(pair
     await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     await pair.until(PairState.PSUS)
     assert await pair.b.write(5, "at B")
-    held = pair.a.replica.range_lock.try_acquire_exclusive(0, 1 << 20)
-    assert held is not None
+    held = [(0, 1 << 20)]
+    assert pair.a.replica.range_lock.try_acquire(held)
     writing = asyncio.create_task(pair.a.write(6, "at A"))
     await pair.quiet()
     claiming = asyncio.create_task(refusal(pair.b.claim()))

@@ -82,7 +82,7 @@ async def test_reads_of_one_loop_iteration_share_one_confirm_frame(pair: Stretch
 
 
 async def test_read_does_not_overlap_write_in_flight_at_p_vol(pair: Stretched) -> None:
-    held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire(BLOCK, BLOCK)
     assert submit_read(pair.a, 1) is None and submit_read(pair.a, 2) is not None
     reading = asyncio.create_task(text(submit_read(pair.b, 1)))
     await pair.quiet()
@@ -110,7 +110,7 @@ async def test_read_under_lease_needs_no_confirm_frame(leased: Stretched) -> Non
         site.replica.peer.heartbeat.on_ack(site.replica.peer.heartbeat.next_sequence())
         assert site.volume.read_now(BLOCK, BLOCK) == block("old")
     assert not confirms
-    held = await leased.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
+    held = await leased.a.replica.range_lock.acquire(BLOCK, BLOCK)
     assert leased.a.volume.read_now(BLOCK, BLOCK) is None, "the S-VOL may not have the write yet"
     assert leased.b.volume.read_now(BLOCK, BLOCK) == block("old"), "the S-VOL is never ahead of the P-VOL"
     leased.a.replica.range_lock.release(held)

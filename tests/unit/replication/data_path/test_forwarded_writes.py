@@ -16,7 +16,7 @@ from target.runtime.completion import Completion
 from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.task import ScsiTask
 from tests.support.plain_write import execute_batched, submit_write
-from tests.support.two_sites.array import BLOCK, block
+from tests.support.two_sites.array import BLOCK, block, has_locked_range
 from tests.support.two_sites.hosts import execute, read
 from tests.support.two_sites.pairs import Stretched
 
@@ -77,7 +77,7 @@ async def test_forwarded_data_crosses_link_once(pair: Stretched, frames: list[Fr
     await pair.quiet()
     assert (
         not pair.a.replica.host_gate.in_flight
-        and not pair.a.replica.range_lock.exclusive
+        and not has_locked_range(pair.a.replica)
         and not len(pair.a.replica.dirty)
     )
 
@@ -97,7 +97,7 @@ async def test_writes_to_one_block_are_applied_in_order(pair: Stretched) -> None
 
 
 async def test_forwarded_write_waits_for_overlapping_write_at_p_vol(pair: Stretched) -> None:
-    held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire(BLOCK, BLOCK)
     written = [write(pair, lba, "b") for lba in (1, 5)]
     await pair.quiet()
     assert texts(pair, 5) == {"b"} and texts(pair, 1) == {""}
@@ -107,7 +107,7 @@ async def test_forwarded_write_waits_for_overlapping_write_at_p_vol(pair: Stretc
 
 
 async def test_batch_completes_only_when_both_replicas_have_all_its_writes(pair: Stretched) -> None:
-    held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire(BLOCK, BLOCK)
     written = write(pair, 1, "b", 5)
     await pair.quiet()
     assert texts(pair, 5) == {"b"} and written.result is None
@@ -117,7 +117,7 @@ async def test_batch_completes_only_when_both_replicas_have_all_its_writes(pair:
 
 
 async def test_at_most_128_batches_are_in_flight_while_p_vol_is_stalled(pair: Stretched) -> None:
-    held = await pair.a.replica.range_lock.acquire_exclusive(0, 200 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire(0, 200 * BLOCK)
     written = [write(pair, lba, f"{lba}") for lba in range(1, 129)]
     assert submit_write(pair.b.volume, 0, block("too many")) is None
     pair.a.replica.range_lock.release(held)
@@ -127,7 +127,7 @@ async def test_at_most_128_batches_are_in_flight_while_p_vol_is_stalled(pair: St
 
 async def test_frames_beyond_receiver_limit_are_rejected_until_backlog_drains(pair: Stretched) -> None:
     pair.a.control.forwarding._incoming_limit = InflightLimit(2, 1 << 20)
-    held = await pair.a.replica.range_lock.acquire_exclusive(0, 4 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire(0, 4 * BLOCK)
     *accepted, rejected = [write(pair, lba, "many") for lba in (1, 2, 3)]
     assert [type(outcome) for outcome in await outcomes(rejected)] == [NotStarted]
     pair.a.replica.range_lock.release(held)
@@ -175,7 +175,7 @@ async def test_forwarded_write_waits_for_an_overlapping_lu_range_lock_only(pair:
 
 async def test_write_that_outlives_its_connection_is_replicated_with_its_data(pair: Stretched) -> None:
     """The S-VOL's array has dropped the batch. After a restart, it could have another one with that number."""
-    held = await pair.a.replica.range_lock.acquire_exclusive(BLOCK, 2 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire(BLOCK, BLOCK)
     written = write(pair, 1, "late")
     await pair.quiet()
     pair.witness.set_reachable_from()
@@ -229,7 +229,7 @@ async def test_stale_write_stays_stale_on_general_path(pair: Stretched) -> None:
 
 
 async def test_write_that_goes_stale_behind_ordered_task_gets_busy(pair: Stretched) -> None:
-    held = await pair.a.replica.range_lock.acquire_exclusive(0, BLOCK)
+    held = await pair.a.replica.range_lock.acquire(0, BLOCK)
     tasks = [
         ScsiTask(pair.b.nexus(), 0, tag, bytes.fromhex(f"2a000000000{lba}00000100"), block("b"), attribute=attribute)
         for tag, lba, attribute in ((1, 0, TaskAttribute.ORDERED), (2, 1, TaskAttribute.SIMPLE))

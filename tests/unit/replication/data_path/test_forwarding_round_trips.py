@@ -179,7 +179,7 @@ async def test_unmap_without_a_write_cache_waits_for_its_flush(pair: Stretched) 
 async def test_write_at_the_p_vol_does_not_complete_a_forwarded_unmap_of_its_blocks(pair: Stretched) -> None:
     await pair.mirror()
     pair.a.disk.volume.hold("unmap")
-    held = await pair.a.replica.range_lock.acquire_exclusive(3 * BLOCK, 4 * BLOCK)
+    held = await pair.a.replica.range_lock.acquire(3 * BLOCK, BLOCK)
     writing = asyncio.ensure_future(execute(pair.a, "2a000000000300000200", OLD))
     await pair.quiet()
     running = await start(pair, "UNMAP")

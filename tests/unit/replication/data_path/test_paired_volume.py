@@ -15,7 +15,7 @@ from target.replication.data_path import s_vol
 from target.replication.link.interface import LinkDown
 from tests.support.fake_disk import Call
 from tests.support.plain_write import submit_write
-from tests.support.two_sites.array import BLOCK, REGIONS, block
+from tests.support.two_sites.array import BLOCK, REGIONS, block, has_locked_range
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
 
@@ -29,11 +29,7 @@ async def pair() -> AsyncIterator[Pair]:
 
 
 def written_now(pair: Pair, text: str) -> bool:
-    volume, data = pair.a.volume, block(text)
-    if volume.can_write_now(0, data):
-        volume.write_now(0, data)
-        return True
-    return False
+    return pair.a.volume.write_now([(0, block(text))])
 
 
 async def test_unpaired_volume_allows_synchronous_io(pair: Pair) -> None:
@@ -142,18 +138,27 @@ async def test_single_write_is_sent_before_it_is_applied_locally(
     assert order[:2] == ["sent", "write"]
 
 
-@pytest.mark.parametrize("without", ["mark", "pair", "link"])
+@pytest.mark.parametrize("without", ["pair", "link"])
 async def test_fast_path_write_is_not_started_without_its_preconditions(pair: Pair, without: str) -> None:
-    if without != "pair":
-        await pair.mirror()
-    if without not in ("pair", "mark"):
-        assert await pair.a.write(0, "first")
     if without == "link":
+        await pair.mirror()
+        assert await pair.a.write(0, "first")
         await pair.disconnect()
     before = pair.a.volume.read_now(0, BLOCK)
     assert submit_text(pair, "second") is None
     assert pair.a.volume.read_now(0, BLOCK) == before
-    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+    assert not pair.a.replica.host_gate.in_flight and not has_locked_range(pair.a.replica)
+
+
+async def test_fast_path_write_reaches_no_disk_before_its_write_intent(pair: Pair) -> None:
+    await pair.mirror()
+    before, pair.a.state_dir.error = pair.a.stored(0), MediumFailure("EIO")
+    completion = submit_text(pair, "second")
+    assert completion is not None
+    with pytest.raises(MediumFailure):
+        await completion
+    assert pair.a.stored(0) == pair.b.stored(0) == before
+    assert not pair.a.replica.host_gate.in_flight and not has_locked_range(pair.a.replica)
 
 
 async def test_fast_path_write_that_fails_locally_suspends_pair(with_intent: Pair) -> None:
@@ -166,7 +171,7 @@ async def test_fast_path_write_that_fails_locally_suspends_pair(with_intent: Pai
     with pytest.raises(MediumFailure):
         await completion
     assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0)
-    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
+    assert not replica.host_gate.in_flight and not has_locked_range(replica)
 
 
 async def test_fast_path_write_that_cannot_be_sent_suspends_pair(
@@ -184,7 +189,7 @@ async def test_fast_path_write_that_cannot_be_sent_suspends_pair(
     completion = submit_text(with_intent, "second")
     assert completion is not None and await completion is True, "fence level never"
     assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0), "only this replica has the write"
-    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
+    assert not replica.host_gate.in_flight and not has_locked_range(replica)
 
 
 async def test_fast_path_write_whose_reply_is_lost_suspends_pair(with_intent: Pair) -> None:
@@ -194,7 +199,7 @@ async def test_fast_path_write_whose_reply_is_lost_suspends_pair(with_intent: Pa
     pair.wire.cut()
     assert await completion is True, "fence level never"
     assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
-    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+    assert not pair.a.replica.host_gate.in_flight and not has_locked_range(pair.a.replica)
 
 
 async def test_link_loss_suspends_pair_even_if_write_waiter_was_cancelled(with_intent: Pair) -> None:
@@ -206,7 +211,7 @@ async def test_link_loss_suspends_pair_even_if_write_waiter_was_cancelled(with_i
     waiter.cancel()
     await pair.disconnect()
     assert waiter.cancelled() and pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
-    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+    assert not pair.a.replica.host_gate.in_flight and not has_locked_range(pair.a.replica)
 
 
 async def test_fast_path_write_can_be_awaited_after_completion(with_intent: Pair) -> None:
@@ -219,8 +224,8 @@ async def test_write_waits_for_range_lock(pair: Pair) -> None:
     """The fast path falls back to the general path, which preserves the hosts' write order."""
     await pair.mirror()
     assert await pair.a.write(0, "first")  # sets the region's dirty bit
-    held = pair.a.replica.range_lock.try_acquire_exclusive(0, BLOCK)
-    assert held is not None
+    held = [(0, BLOCK)]
+    assert pair.a.replica.range_lock.try_acquire(held)
     second = asyncio.create_task(pair.a.write(0, "second"))
     await pair.quiet()
     assert pair.a.volume.read_now(0, BLOCK) == block("first")

@@ -107,7 +107,7 @@ async def test_batch_that_the_disk_gives_up_is_returned_for_individual_retries(p
     reading = submit(pair.a, 1, 3)
     complete_disk_read(pair.a, NotStarted())
     assert isinstance(await reading, NotStarted)
-    assert pair.a.replica.range_lock.is_free(0, 4 * BLOCK)
+    assert pair.a.replica.range_lock.is_free([(0, 4 * BLOCK)])
 
 
 async def test_disk_watchdog_ends_a_stalled_read(pair: Stretched) -> None:
@@ -117,4 +117,4 @@ async def test_disk_watchdog_ends_a_stalled_read(pair: Stretched) -> None:
     result = await asyncio.wait_for(reading, 10)
     assert watchdog.is_stalled and (isinstance(result, InTransition) or result == [block("one")])
     complete_disk_read(pair.a)
-    assert not watchdog.is_stalled and pair.a.replica.range_lock.is_free(BLOCK, 2 * BLOCK)
+    assert not watchdog.is_stalled and pair.a.replica.range_lock.is_free([(BLOCK, BLOCK)])

@@ -10,12 +10,12 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag, decode_writes
 from storage_model.site_names import SiteNames
-from storage_model.volume import MediumFailure
-from target.replication.data_path.write_batch import MAX_BATCH_BYTES, MAX_BATCH_WRITES, describe_mirror_failure
+from storage_model.volume import MediumFailure, NotStarted
+from target.replication.data_path.p_vol import MAX_BATCH_BYTES, describe_mirror_failure
 from target.replication.link.interface import LinkDown
 from target.runtime.completion import Completion
 from tests.support.plain_write import submit_write
-from tests.support.two_sites.array import BLOCK, block
+from tests.support.two_sites.array import BLOCK, block, has_locked_range
 from tests.support.two_sites.pairs import Pair
 
 
@@ -74,14 +74,15 @@ async def test_writes_share_one_frame(pair: Pair, sent: list[Frame]) -> None:
         assert pair.b.volume.read_now(offset, BLOCK) == block(str(offset))
     assert (
         not pair.a.replica.host_gate.in_flight
-        and not pair.a.replica.range_lock.exclusive
+        and not has_locked_range(pair.a.replica)
         and not len(pair.a.replica.dirty)
     )
 
 
 async def test_full_batch_is_sent_at_once(pair: Pair, sent: list[Frame]) -> None:
-    writes = [write(pair, number * 2 * BLOCK, block("many")) for number in range(MAX_BATCH_WRITES + 1)]
-    assert [frame.length_bytes for frame in sent] == [MAX_BATCH_WRITES]
+    length = MAX_BATCH_BYTES // 4
+    writes = [write(pair, number * length, bytes(length)) for number in (0, 1, 2, 3, 5)]
+    assert [frame.write_count for frame in sent] == [4]
     await asyncio.sleep(0)
     assert len(sent) == 2
     await ended(pair, writes)
@@ -89,9 +90,8 @@ async def test_full_batch_is_sent_at_once(pair: Pair, sent: list[Frame]) -> None
 
 async def test_long_write_is_sent_alone_without_copying(pair: Pair, sent: list[Frame]) -> None:
     data = bytes(MAX_BATCH_BYTES)
-    writes = [write(pair, REGION_BYTES - BLOCK, block("before")), write(pair, REGION_BYTES, data)]
-    assert [frame.length_bytes for frame in sent] == [BLOCK, MAX_BATCH_BYTES]
-    assert sent[1].payload is data
+    writes = [write(pair, 3 * REGION_BYTES - BLOCK, block("before")), write(pair, 0, data)]
+    assert [frame.length_bytes for frame in sent] == [MAX_BATCH_BYTES] and sent[0].payload is data
     await ended(pair, writes)
 
 
@@ -102,21 +102,23 @@ async def test_overlapping_write_does_not_join_batch(pair: Pair) -> None:
     assert await ended(pair, [first]) == [0]
 
 
-async def test_local_error_in_batch_fails_only_that_write_and_suspends_pair(pair: Pair) -> None:
+async def test_local_error_in_combined_batch_suspends_pair_and_retry_fails_only_that_write(pair: Pair) -> None:
     pair.a.disk.volume.fail("write", at=BLOCK)
-    before, failed, after = (write(pair, number * BLOCK, block("new")) for number in (0, 1, 4))
-    outcomes = await ended(pair, [before, failed, after])
-    assert outcomes[::2] == [0, 4 * BLOCK] and isinstance(outcomes[1], MediumFailure)
+    outcomes = await ended(pair, [write(pair, number * BLOCK, block("new")) for number in (0, 1, 4)])
+    assert all(isinstance(outcome, NotStarted) for outcome in outcomes)
+    assert await pair.a.write(0, "new") and await pair.a.write(4, "new")
+    with pytest.raises(MediumFailure):
+        await pair.a.write(1, "new")
     replica = pair.a.replica
     assert replica.state is PairState.PSUE and replica.dirty.is_out_of_sync(0)
-    assert not replica.host_gate.in_flight and not replica.range_lock.exclusive
+    assert not replica.host_gate.in_flight and not has_locked_range(replica)
 
 
 async def test_refused_writes_leave_batch_unchanged(pair: Pair) -> None:
     first = write(pair, 0, block("first"))
-    held = [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive]
     assert not pair.a.volume.submit_writes([(at, block("later")) for at in (BLOCK, REGION_BYTES, 0)], print)
-    assert [(taken.first, taken.end) for taken in pair.a.replica.range_lock.exclusive] == held
+    lock = pair.a.replica.range_lock
+    assert lock.is_free([(BLOCK, BLOCK), (REGION_BYTES, BLOCK)]) and not lock.is_free([(0, BLOCK)])
     assert await ended(pair, [first]) == [0]
     assert not len(pair.a.replica.dirty), "the regions' in-flight counts must be unchanged"
 
@@ -132,7 +134,7 @@ async def test_unknown_reply_code_suspends_pair(pair: Pair, monkeypatch: pytest.
     assert await ended(pair, [write(pair, 0, block("first"))]) == [0]
     await pair.quiet()
     assert pair.a.replica.state is PairState.PSUE and pair.a.replica.dirty.is_out_of_sync(0)
-    assert not pair.a.replica.host_gate.in_flight and not pair.a.replica.range_lock.exclusive
+    assert not pair.a.replica.host_gate.in_flight and not has_locked_range(pair.a.replica)
 
 
 async def test_s_vol_applies_batch_concurrently(pair: Pair) -> None:

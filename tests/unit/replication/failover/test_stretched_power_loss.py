@@ -9,7 +9,7 @@ import pytest
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
-from storage_model.volume import DirectVolume, MediumFailure
+from storage_model.volume import DirectVolume, MediumFailure, VolumeError
 from target.replication.failover import monitor
 from target.replication.failover.monitor import fence_unless_clean
 from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
@@ -127,14 +127,19 @@ async def test_write_is_not_applied_while_the_flag_cannot_be_cleared(pair: Stret
     assert pair.a.stored(1) == "flushed"
 
 
-async def test_fast_paths_are_closed_while_the_flag_is_set(pair: Stretched) -> None:
-    for site in (pair.a, pair.b):
-        site.control.pair.p_vol._direct = site.control.pair.s_vol._direct = Mock(DirectVolume)
+async def test_fast_paths_write_nothing_while_the_flag_is_set(pair: Stretched) -> None:
+    pair.b.control.pair.s_vol._direct = Mock(DirectVolume)
     assert await write(pair.a, 0, "sets the dirty bit")
     await pair.a.volume.flush()
     frame = pair.a.replica.make_frame(FrameType.WRITE, 0, BLOCK, payload=block("fast"))
-    assert submit_write(pair.a.volume, 0, block("fast")) is None
     assert not pair.b.control.pair.s_vol.try_apply_write(frame)
+    pair.a.state_dir.error = MediumFailure("EIO")
+    refused = submit_write(pair.a.volume, 0, block("fast"))
+    assert refused is not None
+    with pytest.raises(VolumeError):
+        await refused
+    assert pair.a.stored(0) == "sets the dirty bit"
+    pair.a.state_dir.error = None
     assert await write(pair.a, 0, "clears the flag")
     assert pair.b.control.pair.s_vol.try_apply_write(frame)
     assert await pair.a.write(0, "fast")

@@ -308,7 +308,8 @@ async def test_several_chunks_are_in_flight(large: Pair) -> None:
     with large.wire.delay_frames_from("b", once=lambda: count_digest_requests(large) > 32):
         progress = large.a.control.verify()
         await large.quiet()
-        locked_bytes = sum(held.end - held.first for held in large.a.replica.range_lock.exclusive)
+        bounds = large.a.replica.range_lock._bounds
+        locked_bytes = sum(bounds[1::2]) - sum(bounds[::2])
         assert locked_bytes > MAX_COMPARISONS_IN_FLIGHT // 2 * CHUNK_REGIONS * REGION_BYTES
     await large.quiet()
     assert (progress.compared, progress.differing) == (LARGE_REGIONS, 0)
