@@ -1,0 +1,120 @@
+"""The number of Python calls that both arrays of a stretched pair make for one operation, with TLS on the link.
+
+CPU time is nearly proportional to this number, which does not depend on the machine. A change that adds a layer to the
+mirrored path fails here. To see the calls, run the test with ``-s``.
+"""
+
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from types import FrameType
+
+import pytest
+
+from initiator_shim.config import parse_unit_url
+from storage_model.options.address import Address
+from storage_model.process.loop_thread import LoopThread
+from storage_model.standards.iscsi_pdu import DataInPdu, ScsiCommandPdu, ScsiResponsePdu
+from storage_model.standards.iscsi_stream import encode_pdu
+from storage_model.standards.scsi_task import ScsiStatus
+from target.array.fault_control import control
+from target.runtime import loop_handoff
+from target.testing import array, sites
+from tests.support.link_certificates import Authority
+from tests.support.pair_of_arrays import read_cdb, write_cdb
+from tests.support.raw_initiator import RawInitiator
+
+DEPTH = 32
+SAMPLES = 60
+_BLOCKS = 8
+_WRITES = [
+    ScsiCommandPdu(
+        write=True, expected_data_transfer_length=4096, cdb=write_cdb(index * 1024, _BLOCKS), data=bytes(4096)
+    )
+    for index in range(DEPTH)
+]
+_READS = [
+    ScsiCommandPdu(read=True, expected_data_transfer_length=4096, cdb=read_cdb(index * 1024, _BLOCKS))
+    for index in range(DEPTH)
+]
+_FLUSH = ScsiCommandPdu(cdb=bytes([0x35]).ljust(16, b"\0"))
+
+
+class ProfiledPair(sites.StretchedPair):
+    """A stretched pair with TLS. ``calls`` lists the Python functions that the event loops of both arrays call."""
+
+    def __init__(self, directory: Path) -> None:
+        self._authority = Authority(directory)
+        self.calls: list[str] = []
+        super().__init__(directory)
+
+    def _start_site(self, site: str, directory: Path, listen: Address, sections: str) -> sites.Site:
+        tls = self._authority.issue(site, sites._SERIALS[site]).toml()
+        return super()._start_site(site, directory, listen, tls + sections)
+
+    def start_counting(self) -> None:
+        def count(frame: FrameType, event: str, _: object) -> None:
+            if event == "call":
+                self.calls.append(frame.f_code.co_qualname)
+
+        for site in (self.a, self.b):
+            site.thread.call(partial(sys.setprofile, count))
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProfiledPair]:
+    with pytest.MonkeyPatch.context() as patch:
+        # As in the daemon, but without busy polling, and without a handoff when another thread holds the GIL.
+        patch.setattr(array, "LoopThread", partial(LoopThread, new_event_loop=loop_handoff.HandoffLoop))
+        patch.setattr(array, "Testbed", lambda records: control.Testbed(records=False))
+        patch.setattr(loop_handoff, "HANDOFF_AFTER_SECONDS", 1.0)
+        with closing(ProfiledPair(tmp_path_factory.mktemp("sites"))) as pair:
+            pair.start_counting()
+            yield pair
+
+
+async def execute(host: RawInitiator, commands: list[ScsiCommandPdu]) -> bool:
+    """Send ``commands`` in one TCP segment, and return True if all of them succeed."""
+    pdus = []
+    for command in commands:
+        pdus += encode_pdu(replace(command, itt=host.cmd_sn, cmd_sn=host.cmd_sn), False, False)
+        host.cmd_sn += 1
+    host.send_bytes(b"".join(pdus))
+    responses = [await host.receive() for _ in commands]
+    return all(isinstance(each, DataInPdu | ScsiResponsePdu) and each.status == ScsiStatus.GOOD for each in responses)
+
+
+@pytest.mark.parametrize(
+    ("site", "steps", "limit"),
+    [
+        pytest.param("a", [_WRITES], 12, id="write at the P-VOL"),
+        pytest.param("b", [_WRITES], 18, id="write at the S-VOL"),
+        pytest.param("a", [_READS], 10, id="read at the P-VOL"),
+        pytest.param("a", [_WRITES[:1], [_FLUSH]], 580, id="write and flush at depth 1"),  # the goal is 400
+    ],
+)
+async def test_operation_stays_within_its_limit(
+    pair: ProfiledPair, site: str, steps: list[list[ScsiCommandPdu]], limit: int
+) -> None:
+    url = parse_unit_url(getattr(pair, site).url, "")
+    async with RawInitiator.connection(url.address) as host:
+        await host.log_in(url.target_name or "", ImmediateData="Yes", MaxRecvDataSegmentLength="65536")
+        while not await execute(host, _WRITES):  # unit attentions
+            pass
+        samples = []
+        for _ in range(SAMPLES):
+            before = len(pair.calls)
+            for commands in steps:
+                assert await execute(host, commands)
+            samples.append(pair.calls[before:])
+    # Heartbeats and other timers add to some of the samples, and on a busy machine to most of them.
+    # Work that a sample finishes after its response is counted in the next one, so take two in a row.
+    calls = min((first + second for first, second in pairwise(samples)), key=len)
+    per_operation = len(calls) / 2 / len(steps[0])
+    print(per_operation, "calls:", Counter(calls))
+    assert per_operation <= limit
