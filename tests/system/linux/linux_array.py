@@ -3,6 +3,7 @@
 import mmap
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 from scripts.harness.arrays import Array
@@ -82,6 +83,12 @@ class LinuxArray(Array):
 
     def file(self, name: str) -> Path:
         return self.directory / f"{name}.img"
+
+    def has_data(self, name: str) -> bool:
+        """Return False if the volume's file is one hole. Its extended attributes may occupy a block nevertheless."""
+        with self.file(name).open("rb") as file, suppress(OSError):  # ENXIO
+            return os.lseek(file.fileno(), 0, os.SEEK_DATA) >= 0
+        return False
 
     def allocated_bytes(self, name: str) -> int:
         """Return the disk space allocated to the volume's file."""

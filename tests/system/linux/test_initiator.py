@@ -124,7 +124,7 @@ async def test_remapped_lun_rejects_writes_of_the_mounted_file_system(guest: Gue
     await array.replace_growing("another")
     await step.tell("changed")
     await step.announces("refused")
-    assert array.allocated_bytes("another") == 0
+    assert not array.has_data("another")
     await step.tell("go on")
     await step.ended()
     assert array.allocated_bytes("another") >= 64 << 10
