@@ -182,7 +182,7 @@ def _describe_state(view: VolumeView, status: PairStatus) -> str:
         return "offline"
     if status.role is PairRole.SMPL:
         return "pair not created"
-    if view.has(StatusFlag.SPLIT_BRAIN):
+    if view.is_split_brain:
         return "split brain"
     if status.state is PairState.PSUS:
         return "armed" if view.is_armed else "split"

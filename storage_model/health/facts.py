@@ -95,6 +95,8 @@ class VolumeFacts(Message, frozen=True):
     """For a stretched pair, the logged-in initiators that have identified or used the LU at this site."""
     single_site_hosts: tuple[str, ...] = ()
     """Those ``hosts`` that the connected peer has lacked for longer than a login or a reconnection takes."""
+    has_taken_over: bool = False
+    """True from a takeover without the peer until the next resync."""
 
 
 class AccessFacts(Message, frozen=True):

@@ -111,6 +111,8 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> t
     """Return a resync command for each reasonable source, or only for the site ``source``."""
     status = view.status
     assert status is not None
+    if view.have_both_taken_over:
+        return ()
     condition = condition or ("" if view.has(StatusFlag.LINK_UP) else f"Once {view.peer} is connected")
     return tuple(
         Fix(
@@ -124,14 +126,15 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> t
 
 def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     """Yield a finding for a split brain. A disconnected array cannot tell whether its peer was promoted too."""
-    if not view.has(StatusFlag.SPLIT_BRAIN):
+    if not view.is_split_brain:
         return
     fixes, name = suggest_resync(view), status.selector
     if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
-        condition = (
-            "If both sites were promoted by force, stop the hosts, which lose their reservations, and run at the site"
-            " whose data you keep"
-        )
+        cause = "If both sites have taken over"
+        if view.have_both_taken_over:
+            is_blocked = view.link.pairs_only_here or view.link.pairs_only_at_peer  # the new pair could not connect
+            cause = "Once both sites have the same pairs" if is_blocked else "Because both sites have taken over"
+        condition = f"{cause}, stop the hosts, which lose their reservations, and run at the site whose data you keep"
         fixes += (Fix(condition, f"pairctl delete {name} --force && pairctl create {name} --overwrite"),)
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
@@ -143,6 +146,11 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
         )
     detail += " (see recovery.md#split-brain)"
     yield view.report(Kind.SPLIT_BRAIN, "SPLIT BRAIN: each replica has data that the other lacks", detail, *fixes)
+
+
+def _may_have_yielded(view: VolumeView) -> bool:
+    """Return True if a forced takeover at the peer may have fenced this replica, which is recorded as a rollback."""
+    return view.has(StatusFlag.PEER_SUPERSEDED) and not view.has(StatusFlag.LINK_UP)
 
 
 def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
@@ -158,7 +166,14 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
                 fixes += suggest_replacement(view, site)
             text = f"disk failed: the replica at {site} has lost writes"
             yield view.report(Kind.DISK_FAILED, text, "", *fixes, site=site, since=since)
-        if view.has(rolled_back):
+        if view.has(rolled_back) and site == view.site and _may_have_yielded(view):
+            text = f"fenced: {site} had taken over, and now rejects host I/O"
+            detail = (
+                f"either {view.peer} was promoted by force since, and may lack writes that {site} has acknowledged, or"
+                f" {site} was restored to an earlier state"
+            )
+            yield view.report(Kind.ROLLED_BACK, text, detail, site=site)
+        elif view.has(rolled_back):
             text = f"rolled back: {site} has an earlier state and rejects host I/O"
             yield view.report(Kind.ROLLED_BACK, text, "", *suggest_resync(view), site=site)
 
@@ -212,7 +227,7 @@ def _format_extents(extents: Extents) -> str:
 
 def _check_only_replica(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     """Yield a finding if hosts depend on one site, because the other replica cannot take over without data loss."""
-    if status.state is PairState.PAIR or view.is_armed or view.has(StatusFlag.SPLIT_BRAIN):
+    if status.state is PairState.PAIR or view.is_armed or view.is_split_brain:
         return
     if status.state is PairState.COPY:
         if view.volume.is_current and view.remote is not None and view.remote.is_current:

@@ -44,6 +44,17 @@ class VolumeView:
         return status is not None and self.has(StatusFlag.LINK_UP) and status.state in (PairState.COPY, PairState.PAIR)
 
     @property
+    def have_both_taken_over(self) -> bool:
+        """True in a split brain that no resync can resolve. It is known even while the pair's group cannot connect."""
+        has_peer_taken_over = self.remote is not None and self.remote.has_taken_over
+        return has_peer_taken_over and self.has(StatusFlag.PEER_SUPERSEDED) and not self.has(StatusFlag.LINK_UP)
+
+    @property
+    def is_split_brain(self) -> bool:
+        """True if each replica may have data that the other lacks."""
+        return self.has(StatusFlag.SPLIT_BRAIN) or self.have_both_taken_over
+
+    @property
     def is_armed(self) -> bool:
         """True for an active/passive quorum disk that is split, which is its normal state."""
         status = self.status

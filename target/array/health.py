@@ -380,6 +380,7 @@ class HealthMonitor:
         mismatch = "" if control is None else control.pair.handshake.difference
         advertised = control and control.pair.handshake.peer_pair
         restore = self._volumes.snapshots.find_unfinished_restore(name) if unit.is_restoring else None
+        serial = self._volumes.config.serial
         has_catalog_problem = any(each.subject == name_volume(name) for each in self._remote.catalog_problems)
         return VolumeFacts(
             name,
@@ -402,6 +403,7 @@ class HealthMonitor:
             has_snapshots=has_snapshots,
             restore_command="" if restore is None else f"pairctl snapshot restore {restore.scope} {restore.name}",
             can_continue_restore=restore is None or not restore.is_restore_failed,
+            has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
         )
 
     def _add_peer_facts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:

@@ -112,6 +112,9 @@ class PairctlOperator:
             text = (await self.run(array, f"display {name}")).text
             if rebuild := re.search(r"^To rebuild .*: pairctl (resync .*)", text, re.MULTILINE):
                 await self.run(array, rebuild[1])
+            elif "--force && pairctl create" in text:
+                self._oracle.excuse("pairctl has announced that the new pair discards data")
+                await self.insist(array, "delete", name)
             elif advice := _ADVISED_RESYNC.search(text):
                 await self._resync(array, name, advice[1], text)
             elif re.search(r"\(L\).*SMPL", text):
@@ -122,10 +125,7 @@ class PairctlOperator:
     async def _resync(self, array: SimulatedArray, name: str, options: str, text: str) -> None:
         if "SPLIT BRAIN" in text or "--force" in options:
             self._oracle.excuse("pairctl has announced that the resync discards data")
-        if "both sites were promoted by force" in text:
-            await self.insist(array, "delete", name)
-        else:
-            await self._for_each_pair(array, "resync", name, options)
+        await self._for_each_pair(array, "resync", name, options)
 
     async def _for_each_pair(self, array: SimulatedArray, verb: str, name: str, options: str = "") -> None:
         """Run a command on a pair or a group. If a group rejects it, run it on each of the group's pairs."""

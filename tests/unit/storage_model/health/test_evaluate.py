@@ -323,3 +323,13 @@ def test_restricted_facts_have_no_path_no_address_and_no_other_volume() -> None:
 def test_malformed_facts_are_rejected(document: object) -> None:
     with pytest.raises(ValueError, match="malformed site facts"):
         SiteFacts.from_json(document)
+
+
+@pytest.mark.parametrize("seen", [StatusFlag.NONE, StatusFlag.SPLIT_BRAIN], ids=["before handshake", "after handshake"])
+def test_takeovers_at_both_sites_are_a_split_brain_without_a_resync_command(seen: StatusFlag) -> None:
+    paris = with_volume(PARIS, replace(DB, service=Service.REFUSED, is_current=False, has_taken_over=True))
+    fenced = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.PEER_SUPERSEDED | StatusFlag.ROLLED_BACK | seen)
+    health = evaluate(paris, with_volume(BERLIN, replace(DB, has_taken_over=True)), fenced)
+    assert Kind.SPLIT_BRAIN in kinds(health) and Kind.ONLY_REPLICA not in kinds(health)
+    assert commands(health) == ["pairctl delete db --force && pairctl create db --overwrite"]
+    assert "has an earlier state" not in "".join(format_health(health))
