@@ -225,6 +225,8 @@ class CatalogProblem(Message, frozen=True):
     text: str
     peer_command: str = ""
     """The command line that resolves the problem at the other site, if retries cannot."""
+    choices: tuple[tuple[str, str], ...] = ()
+    """The condition and the command line of each way to resolve a problem that waits for the operator's decision."""
 
 
 class OverriddenValue(Message, frozen=True):

@@ -9,6 +9,7 @@ from storage_model.health.facts import (
     GreetingFacts,
     Service,
     SiteFacts,
+    name_volume,
 )
 from storage_model.health.report import Finding, Fix, Kind, list_names
 from storage_model.health.snapshot_findings import suggest_freeing_space
@@ -35,7 +36,8 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
     for problem in site.catalog_problems:
         peer = site.link and (site.link.peer_site or site.link.peer_serial)
-        repairs = (Fix(f"To resolve that, run at {peer}", problem.peer_command),) if problem.peer_command else ()
+        repairs = tuple(Fix(*choice) for choice in problem.choices)
+        repairs += (Fix(f"To resolve that, run at {peer}", problem.peer_command),) if problem.peer_command else ()
         text = f"a change is pending at {name}"
         yield Finding(Kind.NOT_APPLIED, problem.subject, text, problem.text, site=name, fixes=repairs)
     for message in site.orphans:
@@ -183,16 +185,17 @@ def _describe_failure(site: SiteFacts, endpoint: EndpointFacts) -> str:
 def check_pair_lists(local: SiteFacts, peer: SiteFacts | None) -> Iterator[Finding]:
     """Yield a finding for the pairs that only this site has, and one for those that only the peer has.
 
-    Pairs that are missing because their volume is offline are left out.
+    Pairs that are missing because their volume is offline, or whose removal waits for a decision, are left out.
     """
     if (link := local.link) is None:
         return
+    undecided = {each.subject for site in (local, peer) if site for each in site.catalog_problems if each.choices}
     for names, site, other, other_facts in (
         (link.pairs_only_here, local.name, link.peer_name, peer),
         (link.pairs_only_at_peer, link.peer_name, local.name, local),
     ):
         offline = {each.pair for each in other_facts.volumes if each.service is Service.OFFLINE} if other_facts else ()
-        if missing := [name for name in names if name not in offline]:
+        if missing := [name for name in names if name not in offline and name_volume(name) not in undecided]:
             is_misnamed = link.pairs_only_here and link.pairs_only_at_peer
             advice = "if the pair is hand-written, add its [[pairs]] section there"
             yield Finding(

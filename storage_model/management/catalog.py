@@ -85,6 +85,15 @@ class Removal(Stored, frozen=True):
     source: str = ""
     """The site whose data must outlive the pair. The removal is cancelled if that site loses the P-VOL or any data."""
 
+    def is_imposed_on(self, site: str) -> bool:
+        """Return True if the peer of ``site`` has ordered the removal alone, and ``site`` is to lose its replica."""
+        return self.alone_at not in ("", site) and site not in self.kept_at
+
+    @property
+    def is_kept_alone(self) -> bool:
+        """True if the site ``alone_at`` serves its former replica as a local volume, under the pair's WWID."""
+        return self.alone_at in self.kept_at
+
 
 class VolumeEntry(Stored, frozen=True):
     """A replicated volume. Its pair has the same name."""

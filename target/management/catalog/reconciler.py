@@ -79,6 +79,7 @@ class Reconciler:
         self._reloader = reloader
         self._catalog = catalog
         self._peer_commands: dict[str, str] = {}  # for the problems of this pass that retries cannot resolve
+        self._choices: dict[str, tuple[tuple[str, str], ...]] = {}  # for those that the operator must decide
 
     async def run(self) -> None:
         """Run passes, and watch the witness for revocations, until cancelled."""
@@ -98,7 +99,7 @@ class Reconciler:
     async def _run_pass(self) -> bool:
         """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
         catalog, waiting, problems = self._catalog, [], dict[str, Failure]()
-        version, self._peer_commands = catalog.version, {}
+        version, self._peer_commands, self._choices = catalog.version, {}, {}
         # The accounts come first, so that neither a slow peer nor a slow disk delays a revocation.
         await self._attempt(ADMIN, partial(apply_admin, self._array, self._reloader, version.catalog), problems)
         await self._attempt(HOSTS, partial(apply_hosts, self._array, self._reloader, version.catalog), problems)
@@ -131,7 +132,9 @@ class Reconciler:
 
     def _publish(self, problems: dict[str, Failure]) -> None:
         found = tuple(
-            CatalogProblem(subject, str(each.to_error()), self._peer_commands.get(subject, ""))
+            CatalogProblem(
+                subject, str(each.to_error()), self._peer_commands.get(subject, ""), self._choices.get(subject, ())
+            )
             for subject, each in problems.items()
         )
         for each in found:
@@ -262,6 +265,10 @@ class Reconciler:
         serial = self._array.config.serial
         is_kept = serial in removal.kept_at or not volume.is_managed
         pending = Pending.REPLACE if serial == removal.hidden_at else None if is_kept else Pending.REMOVE
+        if not is_kept and removal.is_imposed_on(serial) and (volume.has_served_alone or volume.has_snapshots):
+            # Hosts keep a volume that they have used here, unless the peer serves other data under the same WWID.
+            await volume.set_pending(None if volume.has_served_alone and not removal.is_kept_alone else pending)
+            raise self._ask_for_decision(volume, removal)
         if pending is not None:
             await volume.set_pending(pending)
         if not is_kept:
@@ -282,6 +289,24 @@ class Reconciler:
         else:
             await volume.remove(should_erase=removal.should_erase and removal.alone_at in ("", serial))
         return False
+
+    def _ask_for_decision(self, volume: VolumeDropIn, removal: Removal) -> UserError:
+        """Publish the commands that end a removal whose losses at this site are unconfirmed, and return the problem."""
+        name, site, peer = volume.name, self._array.config.site_name, self._array.config.peer_site_name
+        losses = ["any writes that only this replica has"] if volume.has_served_alone else []
+        losses += ["its snapshots"] if volume.has_snapshots else []
+        condition = f"To remove it and give up {' and '.join(losses)} (its file stays), run at {site}"
+        choices = [(condition, f"pairctl volume remove {name} --force")]
+        if not removal.is_kept_alone and volume.control is not None and _is_current_p_vol(volume.control):
+            keep = f"If {site} is to keep it as a local volume, run there", f"pairctl volume set {name} --local --force"
+            choices.insert(0, keep)
+        self._choices[name_volume(name)] = tuple(choices)
+        change = "made it a local volume" if removal.is_kept_alone else "removed it"
+        reason = "has served it alone" if volume.has_served_alone else "has snapshots of it"
+        return UserError(
+            f"{peer} has {change} while disconnected, but {site} {reason}; its removal at {site} needs a confirmation,"
+            " and its group is not replicated until then"
+        )
 
     async def _delete_pair(self, volume: VolumeDropIn, control: PairControl, removal: Removal) -> None:
         """Delete the pair as its leader once the peer is ready, or alone if the peer has no part in it."""

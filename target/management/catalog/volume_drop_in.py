@@ -87,6 +87,20 @@ class VolumeDropIn:
         return "pairs" in self._document
 
     @property
+    def has_served_alone(self) -> bool:
+        """True if the replica has taken over without the peer, or has acknowledged writes that the peer lacks."""
+        if (control := self.control) is None:
+            return False
+        replica, record = control.replica, control.replica.record
+        has_written = record.committed.s_vol_writable and replica.has_unmirrored_writes
+        return has_written or control.serial in record.ahead or record.committed.superseded not in ("", control.serial)
+
+    @property
+    def has_snapshots(self) -> bool:
+        records = self._array.snapshots.list_records(volume=self.name)
+        return any(each.kind is SnapshotKind.USER and each.state is SnapshotState.VALID for each in records)
+
+    @property
     def _base(self) -> Path:
         return Path(os.path.abspath(base_directory(self._array.config)))
 

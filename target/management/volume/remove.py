@@ -109,7 +109,8 @@ async def check_disk(context: Context, request: VolumeRequest) -> None:
     """Raise UserError if the replica's disk hangs, because the deletion of its pair would wait for that disk."""
     array = context.array
     try:
-        await array.volumes.require(request.name).check_responds()
+        if (volume := array.volumes.get(request.name)) is not None:  # an earlier removal may have hidden it
+            await volume.check_responds()
     except StoreUnresponsive:
         command = f"pairctl volume replace {request.name} --site {array.config.site or array.config.serial}"
         is_connected = array.peer is not None and array.peer.rpc is not None
@@ -139,7 +140,18 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
     volume.check_snapshots(may_lose=True)
     if request.erase:
         await _check_erasable(context, volume)
-    return tuple(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
+    losses = list(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
+    if _find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
+        text = f"volume {volume.name} loses any writes that {context.site} has acknowledged alone"
+        losses.append(Loss(LossKind.DATA, text))
+    return tuple(losses)
+
+
+def _find_imposed_removal(context: Context, name: str) -> Removal | None:
+    """Return the removal of this site's replica that the peer has ordered alone, if there is one."""
+    entry = context.catalog.version.catalog.volumes.get(name)
+    removal = None if entry is None else entry.removal
+    return removal if removal is not None and removal.is_imposed_on(context.array.config.serial) else None
 
 
 async def _check_erasable(context: Context, volume: VolumeDropIn) -> None:
@@ -154,7 +166,10 @@ async def _check_erasable(context: Context, volume: VolumeDropIn) -> None:
 def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
     if (peer := change.absent_site) is None:
         return Plan()
-    text = f"{peer}, which is not connected and may be serving {name}, takes it from its hosts when it connects"
+    text = (
+        f"{peer}, which is not connected and may be serving {name}, takes it from its hosts when it connects (if it has"
+        " acknowledged writes alone, they are never replicated, and the removal needs a confirmation there)"
+    )
     return Plan(
         (f"remove volume {name} at {peer} when it connects, and keep its file",), (Loss(LossKind.HOST_DISK, text),)
     )
@@ -185,6 +200,8 @@ async def _unpair(
         before = VolumeEntry(replicas[0][1].settings, Creation(""), tuple(site.facts.serial for site, _ in replicas))
     with_snapshots = tuple(site.facts.serial for site, volume in replicas if volume.has_snapshots)
     removal = replace(removal, loses_snapshots_at=with_snapshots)  # the plan has listed them
+    if (earlier := _find_imposed_removal(context, name)) is not None and earlier.is_kept_alone:
+        removal = replace(removal, kept_at=(*removal.kept_at, earlier.alone_at))  # with its hosts and the WWID
     if change.peer is None:
         removal = replace(removal, alone_at=context.array.config.serial)
     try:
@@ -257,6 +274,8 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
     replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
     (here, own), *others = replicas
     _check_source(here, own, name)
+    if (earlier := _find_imposed_removal(change.context, name)) is not None and earlier.is_kept_alone:
+        raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairctl health")
     await _check_disks(replicas, name)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (

@@ -295,6 +295,13 @@ async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: Ma
     with pytest.raises(UserError, match="an earlier command for volume db has not completed"):
         await berlin.manage("volume add", name="db", size="4MiB", **SHOP)
 
+    async def find_commands() -> list[str] | None:
+        return (await list_fixes(paris)).get("not_applied")
+
+    assert await wait_until(find_commands, within=TIMEOUT_SECONDS) == ["pairctl volume remove db --force"]
+    await paris.manage("volume remove", name="db", force=True)
+    assert not await describe(paris) and await describe(berlin, "mode") == {"db": ("local",)}
+
 
 async def test_removal_deletes_the_snapshots_of_the_peer_only_with_force(sites: ManagedSites) -> None:
     await sites.paris.manage("snapshot create", name="db", snapshot="monday")
@@ -405,3 +412,82 @@ async def test_new_copy_needs_space_for_the_snapshots_of_the_s_vol(sites: Manage
     await sites.paris.manage("snapshot create", name="db", snapshot="nightly")
     (need,) = (await regroup())["space"]
     assert (need["site"], Path(need["path"]).name) == ("paris", "db.img.snapshots")
+
+
+async def list_fixes(site: ManagedSite) -> dict[str, list[str]]:
+    findings = (await site.manage("health"))["findings"]
+    return {each["kind"]: [fix["command"] for fix in each["fixes"]] for each in findings}
+
+
+async def promote_paris_while_berlin_is_down(sites: ManagedSites, lun: int) -> None:
+    """Restart paris without berlin, force a takeover, write ``lun``, and start berlin."""
+    await sites.berlin.kill()
+    await sites.paris.start()
+
+    async def is_promoted() -> bool:
+        await sites.paris.pairctl("takeover", "shop", "--force", "--incomplete", "--yes-i-know", "shop")
+        return (await sites.paris.status(lun)).role is PairRole.P_VOL
+
+    await wait_until(is_promoted, within=TIMEOUT_SECONDS)
+    await write(sites.paris, lun)
+    await sites.berlin.start()
+
+    async def is_undecided() -> bool:
+        return "not_applied" in await list_fixes(sites.berlin)
+
+    await wait_until(is_undecided, within=TIMEOUT_SECONDS)
+
+
+@pytest.mark.parametrize("is_kept", [True, False], ids=["kept", "removed"])
+async def test_removal_waits_for_a_decision_at_a_site_that_has_served_alone(tmp_path: Path, is_kept: bool) -> None:
+    async with ManagedSites(tmp_path) as sites:
+        berlin, paris = sites.berlin, sites.paris
+        await paris.manage("volume add", name="db", size="4MiB", **SHOP)
+        lun = (await paris.manage("volume add", name="logs", size="1MiB", **SHOP))["lun"]
+        await paris.manage("snapshot create", name="shop", snapshot="nightly")
+        await paris.kill()
+
+        async def has_taken_over() -> bool:
+            return (await berlin.status(0)).role is PairRole.P_VOL
+
+        await wait_until(has_taken_over, within=TIMEOUT_SECONDS)
+        await write(berlin, 0)
+        await berlin.manage("volume remove", name="logs", force=True)
+        await promote_paris_while_berlin_is_down(sites, lun)
+
+        async def is_fenced() -> bool:
+            return {"rolled_back", "split_brain"} <= (await list_fixes(berlin)).keys()
+
+        await wait_until(is_fenced, within=TIMEOUT_SECONDS)
+        fixes = await list_fixes(berlin)
+        assert not (fixes["rolled_back"] or fixes.keys() & {"one_site_only", "only_replica"})
+        await write(paris, lun)
+        with pytest.raises(UserError, match="loses any writes that paris has acknowledged alone"):
+            await berlin.manage("volume remove", name="logs")
+        keep, remove = fixes["not_applied"]
+        assert (await paris.pairctl(*(keep if is_kept else remove).split()[1:])).status == 0
+        assert (await describe(paris, "mode", "pending")).get("logs") == (("local", "") if is_kept else None)
+        for command in fixes["split_brain"][0].split(" && "):
+            assert (await berlin.pairctl(*command.split()[1:])).status == 0
+
+        async def is_in_sync() -> bool:
+            return (await list_fixes(berlin)).keys() <= {"snapshot_invalid"}
+
+        await wait_until(is_in_sync, within=TIMEOUT_SECONDS)
+        assert all((paris.state / name).read_bytes().startswith(DATA) for name in ("db.img", "logs.img"))
+
+
+async def test_confirmed_removal_leaves_the_local_volume_of_the_peer_with_its_hosts(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    await berlin.manage("host add", name=HOST, volumes=["db"])
+    await paris.kill()
+    await write(berlin, 0)
+    await berlin.manage("volume set", name="db", mode="local", force=True)
+    await promote_paris_while_berlin_is_down(sites, 0)
+    assert await describe(paris, "pending") == {"db": ("remove",)}
+    with pytest.raises(UserError, match="the other site has kept volume db"):
+        await paris.manage("volume set", name="db", mode="local", force=True)
+    (command,) = (await list_fixes(paris))["not_applied"]
+    assert (await paris.pairctl(*command.split()[1:])).status == 0
+    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+    assert await list_hosts(berlin) == {HOST: ["db"]} and not await describe(paris)
