@@ -276,6 +276,12 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
     _check_source(here, own, name)
     if (earlier := _find_imposed_removal(change.context, name)) is not None and earlier.is_kept_alone:
         raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairctl health")
+    control = open_volume(change.context, name).control
+    if change.absent_site and control is not None and control.replica.is_failover_ready:
+        raise UserError(
+            f"{change.absent_site} is not connected and may still take over volume {name}, so nothing was changed",
+            fix="repeat the command when the tiebreak is decided; see pairctl health",
+        )
     await _check_disks(replicas, name)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (

@@ -491,3 +491,12 @@ async def test_confirmed_removal_leaves_the_local_volume_of_the_peer_with_its_ho
     assert (await paris.pairctl(*command.split()[1:])).status == 0
     await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
     assert await list_hosts(berlin) == {HOST: ["db"]} and not await describe(paris)
+
+
+async def test_volume_does_not_become_local_during_an_undecided_tiebreak(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    await sites.witness.kill()
+    await sites.paris.kill()
+    with pytest.raises(UserError, match="paris is not connected and may still take over volume db"):
+        await berlin.manage("volume set", name="db", mode="local", force=True)
+    assert await describe(berlin, "mode") == {"db": ("stretched",)}
