@@ -1,5 +1,6 @@
 """The declarations of ``witness set`` and ``witness remove``."""
 
+import re
 from dataclasses import asdict, replace
 
 from storage_model.formats import Message
@@ -28,7 +29,8 @@ class WitnessSettings(Request, frozen=True):
         return replace(replace(previous, **given), keep_credentials=previous.keep_credentials)
 
     def __repr__(self) -> str:
-        return "WitnessSettings()"  # without the secrets
+        # Health and the log show this, so it has no secret, not even one in a URL.
+        return ",".join(re.sub("//.*@", "//", url) for url in self.endpoints) or "none"
 
 
 class WitnessResult(Message, frozen=True):

@@ -22,6 +22,7 @@ from storage_model.management.catalog import (
     VolumeSettings,
 )
 from storage_model.management.catalog_version import CatalogVersion, Outline
+from storage_model.management.witness import WitnessSettings
 
 DEPTH = int(os.environ.get("PAIRVOL_CATALOG_DEPTH", "4"))
 NAME, DB = "node", VolumeMapping("1", "db")
@@ -207,3 +208,10 @@ def test_only_concurrent_values_that_the_merge_lacks_are_overridden() -> None:
     merged = early.merge(late)
     assert merged.catalog.sizes == {"db": 2048} and merged == late.merge(early) == late.merge(merged)
     assert not common.describe_overridden(late) and not early.describe_overridden(merged)
+
+
+def test_overridden_witness_is_described_by_its_urls_without_secrets() -> None:
+    witness = WitnessSettings(("https://user:secret@192.0.2.9:2379",), password="secret")
+    early = CatalogVersion().commit(Catalog(witness=witness), "early", 1.0)
+    late = CatalogVersion().commit(Catalog(witness=WitnessSettings(())), "late", 2.0)
+    assert early.describe_overridden(late) == {"witness": "witness = https://192.0.2.9:2379"}
