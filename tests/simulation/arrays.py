@@ -221,11 +221,14 @@ class SimulatedArray:
                 self._network.journal.note(self.name, "cannot start:", error)
                 await asyncio.sleep(_RESTART_SECONDS)
             else:
-                self._is_serving, self._applied = True, config
+                self._is_serving, self._applied = True, None if self._array.volumes.offline.volume_names else config
                 return
 
     async def reload(self) -> None:
-        """Return when the array runs with the current configuration file. Repeat a reload that fails or is killed."""
+        """Return when the array runs with the current configuration file. Repeat a reload that fails or is killed.
+
+        A volume that had to grow on a failed disk is offline, for which health also advises a reload.
+        """
         while not (self._is_serving and self._applied == self._config()):
             if self._is_serving and not self._is_reloading:
                 self._is_reloading = True
@@ -244,7 +247,7 @@ class SimulatedArray:
             journal.violated(f"the reload of {self.name} raised {error!r}")
         else:
             journal.note(self.name, "has reloaded")
-            self._applied = config
+            self._applied = None if array.volumes.offline.volume_names else config
         self._is_reloading = False
 
     def run_in_array(self, command: Callable[[Array], Coroutine[None, None, None]]) -> None:
