@@ -21,6 +21,9 @@ class FakePair:
     def check_current(self, access: Any) -> None:
         pass
 
+    def check_capacity(self) -> None:
+        pass
+
     async def confirm_rejection(self) -> None:
         pass
 

@@ -173,6 +173,11 @@ class PairControl:
         """Raise a path failure if the local replica is known not to be current."""
         host_access.check_current(self.replica, access)
 
+    def check_capacity(self) -> None:
+        """Raise a retryable error if the peer may have taken over and grown the volume."""
+        if self.replica.group.is_partitioned:
+            raise InTransition("the capacity is unknown until the tiebreak is decided")
+
     async def confirm_rejection(self) -> None:
         """Raise a path failure unless the local state is current enough for RESERVATION CONFLICT or DATA PROTECT."""
         replica = self.replica

@@ -37,6 +37,8 @@ _TRANSFER_LENGTH_BYTE = {6: 4, 10: 7, 12: 6, 16: 10}
 def check_range(lu: LogicalUnit, lba: int, count: int) -> None:
     """Raise LOGICAL BLOCK ADDRESS OUT OF RANGE if the range, even an empty one, is beyond the end (SBC-3 4.5.2)."""
     if lba + count > lu.block_count or lba >= lu.block_count:
+        if lu.pair is not None:
+            lu.pair.check_capacity()
         raise CheckCondition(
             SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_BLOCK_ADDRESS_OUT_OF_RANGE, information=max(lba, lu.block_count)
         )

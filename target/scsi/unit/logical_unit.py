@@ -166,6 +166,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Raise a path failure (``CheckCondition`` or ``VolumeError``) if the local replica is known to be stale."""
         ...
 
+    def check_capacity(self) -> None:
+        """Raise a retryable error if the peer may have taken over and grown the volume."""
+        ...
+
     async def confirm_rejection(self) -> None:
         """Raise a path failure unless the local state is current enough for RESERVATION CONFLICT or DATA PROTECT."""
         ...

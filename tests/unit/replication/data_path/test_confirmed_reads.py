@@ -132,3 +132,12 @@ async def test_range_above_4_gib_is_confirmed(pair: Stretched) -> None:
 
     reads = ConfirmedReads(pair.b.replica)
     assert await asyncio.wait_for(reads.read(block_status, 0, 100 << 30), 10) == "holes"
+
+
+async def test_block_beyond_the_end_is_not_rejected_during_a_tiebreak(pair: Stretched) -> None:
+    """The peer may have taken over and grown the volume, and hosts try no other path after ILLEGAL REQUEST."""
+    beyond = "2800ffffff0000000100"
+    assert (await execute(pair.b, beyond)).sense[12:14] == b"\x21\x00"
+    pair.witness.set_reachable_from()
+    await pair.disconnect()
+    assert (await execute(pair.b, beyond)).sense[12:14] == b"\x04\x0a"
