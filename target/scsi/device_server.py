@@ -314,7 +314,10 @@ class DeviceServer:
         is_writable = (lu.pair is None or lu.pair.allows_all_access) and self._admission.admits(lu, nexus, _WRITE_ROW)
         if not (is_writable or self._admission.admits(lu, nexus, _READ_ROW)):
             return None
-        return FastPathUnit(lu, lu.vectored_volume, is_writable=is_writable)
+        return FastPathUnit(lu, lu.vectored_volume, partial(self._admits_write, lu, nexus), is_writable=is_writable)
+
+    def _admits_write(self, lu: LogicalUnit, nexus: ITNexus) -> bool:
+        return nexus not in lu.unit_attentions.pending and self._admission.admits(lu, nexus, _WRITE_ROW)
 
     def register_stalled(self, tasks: Sequence[ScsiTask]) -> Callable[[], None]:
         """Track synchronous commands that are blocked in disk I/O, and return a function that ends the tracking.

@@ -3,26 +3,42 @@
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from storage_model.errors import CheckCondition
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, MediumFailure, NotStarted, SpaceExhausted, VectoredVolume
 from target.scsi.check_condition import end_task
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import TaskBatch, TaskOutcome
+
+_MEDIUM_ERRORS = MediumFailure, SpaceExhausted
 
 
 class FastPathUnit:
     """A logical unit for which the admission checks of one nexus have passed.
 
     Any other activity may invalidate those checks, so the transport fetches a new instance for each receive.
-    ``is_writable`` covers WRITE and SYNCHRONIZE CACHE.
+    ``is_writable`` covers WRITE and SYNCHRONIZE CACHE. ``admits_writes`` returns whether that is still so.
 
     The ``submit`` methods start commands that cannot complete at once, and keep them in the task set until they end.
     They return False if the commands must take the general path.
     """
 
-    __slots__ = ("_lu", "block_count", "block_length", "io_stats", "is_writable", "is_write_through", "volume")
+    __slots__ = (
+        "_admits_writes",
+        "_lu",
+        "block_count",
+        "block_length",
+        "io_stats",
+        "is_writable",
+        "is_write_through",
+        "volume",
+    )
 
-    def __init__(self, lu: LogicalUnit, volume: VectoredVolume, *, is_writable: bool) -> None:
+    def __init__(
+        self, lu: LogicalUnit, volume: VectoredVolume, admits_writes: Callable[[], bool], *, is_writable: bool
+    ) -> None:
         self._lu = lu
+        self._admits_writes = admits_writes
         self.volume = volume
         self.block_length = lu.block_length
         self.block_count = lu.block_count
@@ -48,7 +64,7 @@ class FastPathUnit:
     def submit_writes(self, batch: TaskBatch, writes: Sequence[tuple[int, Buffer]], *, fua: bool = False) -> bool:
         """Start the WRITEs of ``batch``. ``writes`` has byte offsets and data; adjacent commands may be merged."""
         lu = self._lu
-        if not lu.submit_writes(writes, _make_callback(lu, batch), fua=fua):
+        if not lu.submit_writes(writes, _make_callback(lu, batch, admits_writes=self._admits_writes), fua=fua):
             return False
         lu.tasks.add_batch(batch)
         if lu.io_stats is not None:
@@ -65,10 +81,12 @@ class FastPathUnit:
 
 
 def _make_callback(
-    lu: LogicalUnit, batch: TaskBatch, *, is_flush: bool = False
+    lu: LogicalUnit, batch: TaskBatch, *, is_flush: bool = False, admits_writes: Callable[[], bool] | None = None
 ) -> Callable[[Sequence[Buffer] | Exception | None], None]:
     """Return a ``done`` callback for ``BatchVolume`` that completes ``batch``, which must be in the task set."""
-    return partial(_on_batch_done, lu, batch, None if lu.pair is None else lu.pair.peer_heartbeat, is_flush)
+    return partial(
+        _on_batch_done, lu, batch, None if lu.pair is None else lu.pair.peer_heartbeat, is_flush, admits_writes
+    )
 
 
 def _on_batch_done(
@@ -76,9 +94,13 @@ def _on_batch_done(
     batch: TaskBatch,
     heartbeat: int | None,
     is_flush: bool,
+    admits_writes: Callable[[], bool] | None,
     result: Sequence[Buffer] | Exception | None,
 ) -> None:
     """Complete a batch. ``heartbeat`` was the peer's latest when it began, and dates commands that are retried."""
+    if isinstance(result, _MEDIUM_ERRORS) and len(batch) > 1 and admits_writes and not admits_writes():
+        # The writes may have been applied, but a RESERVATION CONFLICT for their retry would deny that.
+        result = CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
     if isinstance(result, Exception) and _must_retry(result, len(batch), is_flush=is_flush):
         if lu.io_stats is not None:
             lu.io_stats.discard(batch)  # each retry is counted
@@ -105,5 +127,5 @@ def _must_retry(error: Exception, command_count: int, *, is_flush: bool) -> bool
 
     A medium error belongs to one of the commands, and only a retry shows which. A failed flush concerns all of them.
     """
-    is_ambiguous = command_count > 1 and not is_flush and isinstance(error, MediumFailure | SpaceExhausted)
+    is_ambiguous = command_count > 1 and not is_flush and isinstance(error, _MEDIUM_ERRORS)
     return is_ambiguous or isinstance(error, NotStarted)

@@ -38,7 +38,7 @@ from storage_model.protocol.link_frames import (
 )
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import Buffer, MediumFailure, NotReady, NotStarted, SpaceExhausted, VolumeError, Writes
+from storage_model.volume import Buffer, MediumFailure, NotReady, SpaceExhausted, VolumeError, Writes
 from target.replication.data_path.comparison import copy_differences, find_differences, is_comparing
 from target.replication.data_path.host_access import check_read, check_unmirrored_write, check_write
 from target.replication.data_path.in_doubt_writes import LocalWrite, LocalWrites
@@ -191,7 +191,8 @@ class PrimaryVolume:
     def _on_applied(self, callbacks: Sequence[_Done], error: Exception | None) -> None:
         self._replica.host_gate.leave()
         if len(callbacks) > 1 and isinstance(error, MediumFailure | SpaceExhausted):
-            error = NotStarted("only a retry shows which of the combined writes has failed")
+            # Any of the writes may have been applied, and only their hosts' retries show which one has failed.
+            error = CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
         for done in callbacks:
             done(error)
 

@@ -16,7 +16,7 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementRequestPdu,
     TaskManagementResponsePdu,
 )
-from storage_model.standards.scsi_sense import AscAscq, decode_sense
+from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
 from storage_model.volume import MediumFailure, NotStarted, ReplicationRefused
 from target.scsi.device_server import DeviceServer
@@ -301,3 +301,15 @@ async def test_general_path_write_that_the_volume_has_not_executed_gets_busy(tmp
         asyncio.get_running_loop().call_soon(done, NotStarted())
         answer = await host.receive()
         assert isinstance(answer, ScsiResponsePdu) and answer.status == ScsiStatus.BUSY
+
+
+async def test_failed_batch_of_writes_is_not_reported_as_rejected(host: Host) -> None:
+    """Its writes may have been applied, so a retry that is no longer admitted must not decide their status."""
+    volume = mirrored(host, is_stalled=True)
+    volume.bad = 16 * BLOCK
+    host.send(host.writes(0, bytes(PAGE)), host.writes(16, bytes(PAGE)))
+    await wait_until(lambda: volume.batches, what="the batch")
+    host.units[0].is_write_protected = True
+    volume.complete()
+    for answer in await host.receive_many(2):
+        assert isinstance(answer, ScsiResponsePdu) and answer.data[4] == SenseKey.ABORTED_COMMAND

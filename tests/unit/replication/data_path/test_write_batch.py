@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from storage_model.errors import CheckCondition
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import MAX_WRITES_PER_FRAME, Answer, Frame, FrameType, WriteFlag, decode_writes
 from storage_model.site_names import SiteNames
-from storage_model.volume import MediumFailure, NotStarted
+from storage_model.standards.scsi_sense import SenseKey
+from storage_model.volume import MediumFailure
 from target.replication.data_path.p_vol import MAX_BATCH_BYTES, describe_mirror_failure
 from target.replication.link.interface import LinkDown
 from target.runtime.completion import Completion
@@ -105,7 +107,7 @@ async def test_overlapping_write_does_not_join_batch(pair: Pair) -> None:
 async def test_local_error_in_combined_batch_suspends_pair_and_retry_fails_only_that_write(pair: Pair) -> None:
     pair.a.disk.volume.fail("write", at=BLOCK)
     outcomes = await ended(pair, [write(pair, number * BLOCK, block("new")) for number in (0, 1, 4)])
-    assert all(isinstance(outcome, NotStarted) for outcome in outcomes)
+    assert all(isinstance(each, CheckCondition) and each.sense_key == SenseKey.ABORTED_COMMAND for each in outcomes)
     assert await pair.a.write(0, "new") and await pair.a.write(4, "new")
     with pytest.raises(MediumFailure):
         await pair.a.write(1, "new")
