@@ -24,11 +24,6 @@ WRITE_TIMEOUT_SECONDS = 0.1
 While the reader keeps up, writes are synchronous, so a line appears before the program's next action. After one
 timeout, writes stop waiting until the queue is empty again.
 """
-BURST_WRITES = 100
-"""The number of writes in quick succession after which only one in this many waits.
-
-On a busy machine, each wait takes milliseconds. One line for each of 1,000 pairs would delay the heartbeats too long.
-"""
 MAX_QUEUED_BYTES = 1 << 20
 
 
@@ -102,7 +97,6 @@ class NonBlockingStream(io.RawIOBase):
         self._descriptor = descriptor
         self._queue = OutputQueue()
         self._is_keeping_up = True
-        self._burst_writes, self._written_at = 0, 0.0
         self._changed = threading.Condition()
         threading.Thread(target=self._run_writer, name=f"output {descriptor}", daemon=True).start()
 
@@ -115,11 +109,8 @@ class NonBlockingStream(io.RawIOBase):
         with self._changed:
             self._queue.add(bytes(lines))
             self._changed.notify_all()
-            is_burst = time.monotonic() - self._written_at < WRITE_TIMEOUT_SECONDS
-            self._burst_writes = writes = self._burst_writes + 1 if is_burst else 1
-            if self._is_keeping_up and (writes < BURST_WRITES or not writes % BURST_WRITES):
+            if self._is_keeping_up:
                 self._is_keeping_up = self.wait_drained(WRITE_TIMEOUT_SECONDS)
-            self._written_at = time.monotonic()
         return len(lines)
 
     def wait_drained(self, seconds: float) -> bool:

@@ -8,15 +8,13 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.processes import ROOT, die_with_parent, free_port
 from scripts.harness.waiting import wait_until
-from storage_model.process import standard_streams
-from storage_model.process.standard_streams import BURST_WRITES, EXIT_FLUSH_TIMEOUT_SECONDS, NonBlockingStream
+from storage_model.process.standard_streams import EXIT_FLUSH_TIMEOUT_SECONDS, NonBlockingStream
 from tests.support.shims import PLAIN_TARGET, plain_array
 
 PIPE_BYTES = 4096
@@ -170,15 +168,3 @@ def test_stream_records_a_write_error() -> None:
     stream = NonBlockingStream(os.open("/dev/full", os.O_WRONLY))
     stream.write(b"ready\n")
     assert stream.wait_drained(10) and stream.error is not None and stream.error.strerror == "No space left on device"
-
-
-def test_burst_of_lines_rarely_waits_for_the_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine, a wait for each line about 1,000 pairs would stop the event loop for seconds."""
-    monkeypatch.setattr(standard_streams, "WRITE_TIMEOUT_SECONDS", 60.0)
-    with (tmp_path / "log").open("wb") as file:
-        stream = NonBlockingStream(file.fileno())
-        with patch.object(stream, "wait_drained", wraps=stream.wait_drained) as wait:
-            for _ in range(10 * BURST_WRITES):
-                stream.write(b"line\n")
-    assert wait.call_count < 2 * BURST_WRITES
-    assert (tmp_path / "log").read_bytes() == b"line\n" * 10 * BURST_WRITES
