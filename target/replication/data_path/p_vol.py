@@ -212,9 +212,8 @@ class PrimaryVolume:
         The caller holds the host write gate. With ``atomic``, each replica gets all of the data or none. ``kept`` is
         set if the S-VOL's array has forwarded the write. ``allocate`` turns an unmap into a write of zeros.
         """
-        flags = (
-            (_FUA if fua else 0) | (_ATOMIC if atomic else 0) | (_ZEROS if data is None else 0) | _ALLOCATE * allocate
-        )
+        flags = (_FUA if fua else 0) | (_ATOMIC if atomic else 0)
+        flags |= (_ZEROS if data is None else 0) | (_ALLOCATE if allocate else 0)
         if self._replica.is_fetching:
             await self.fetch(offset_bytes, length_bytes)
         if extents := await self._replica.range_lock.acquire(offset_bytes, length_bytes):
