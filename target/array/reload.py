@@ -56,6 +56,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("pairvol.array")
 
 MAX_LOGGED_CHANGES = 8
+RELOAD_WAIT_SECONDS = 5.0
 
 
 ConfigBuilder = Callable[[Document, Mapping[str, Document]], ArrayConfig]
@@ -113,6 +114,12 @@ class Reloader:
         if self._drop_ins is None:
             raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
         return self._drop_ins
+
+    async def wait_for_reload(self) -> None:
+        """Wait for the reloads that have begun, unless they hang. Until then, the array is ahead of :attr:`config`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RELOAD_WAIT_SECONDS), self._lock:
+                pass
 
     async def reload_on(self, signal: asyncio.Event) -> None:
         """Reload whenever ``signal`` is set, until cancelled. Signals that arrive during a reload cause one more."""

@@ -206,6 +206,7 @@ class Context:
     async def this_site(self) -> AsyncIterator[None]:
         """Exclude other commands at this array for the duration of the block. Raises UserError after a long wait."""
         async with AsyncExitStack() as lock:
+            await self._wait_for_lock(self.reloader.wait_for_reload())  # the operator may have seen its first effects
             await self._wait_for_lock(lock.enter_async_context(self.jobs.locked(self.job)))
             yield
 

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -34,7 +34,7 @@ async def bench() -> AsyncIterator[Bench]:
     array = Mock()
     array.config.serial, array.config.remote_copy.peer_serial = "30095", "30096"
     array.config.state_dir = None
-    service = ManagementService(array, Mock())
+    service = ManagementService(array, Mock(wait_for_reload=AsyncMock()))
     service._is_started.set()
     peer = RpcConnection(lambda frame: call_soon(array.peer.rpc.receive, frame), reject_call)
     array.peer.rpc = RpcConnection(lambda frame: call_soon(peer.receive, frame), service._execute_call)

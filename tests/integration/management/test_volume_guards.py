@@ -6,6 +6,7 @@ import shutil
 import tomllib
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -20,7 +21,7 @@ from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document
 from target.configuration.drop_ins import merge_drop_ins
 from target.configuration.schema import Document
-from target.management import space
+from target.management import context, space
 from target.management.service import ManagementService
 from target.management.table import COMMANDS
 from target.management.volume.facts import open_volume
@@ -100,6 +101,35 @@ async def test_reservation_that_arrives_during_the_removal_prevents_it(
     with pytest.raises(UserError, match=r"reserved or registered by iqn.*:late"):
         await site.run("volume remove", name="db", erase=True)
     assert [each["pending"] for each in (await site.run("volume list"))["volumes"]] == ["", ""]
+
+
+async def test_file_of_a_volume_that_has_left_the_list_can_be_added_again(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The reconciler removes volumes without the command lock, and the list changes before its reload has ended."""
+    has_removed, may_end = asyncio.Event(), asyncio.Event()
+
+    async def pause() -> None:
+        has_removed.set()
+        await may_end.wait()
+
+    monkeypatch.setattr(site.array.volumes, "record_files", pause)
+    removal = asyncio.create_task(site.context.reloader.apply({"volume-db": None}))
+    await has_removed.wait()
+    assert [each["name"] for each in (await site.run("volume list"))["volumes"]] == ["old"]
+    monkeypatch.setattr(context, "PROGRESS_DELAY_SECONDS", 0.05)
+    site.context = replace(site.context, progress=lambda line: may_end.set())  # the command reports that it waits
+    try:
+        await site.run("volume add", name="new", size="1M", file=str(site.state / "db.img"))
+    finally:
+        may_end.set()
+        await removal
+
+
+async def test_hung_reload_does_not_block_other_commands(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("target.array.reload.RELOAD_WAIT_SECONDS", 0.01)
+    async with site.context.reloader._lock, asyncio.timeout(10), site.context.this_site():
+        pass
 
 
 async def test_volume_that_is_also_hand_written_is_not_erased(site: Site) -> None:
