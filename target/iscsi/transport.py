@@ -37,7 +37,8 @@ from target.iscsi.session import SessionKey, SessionParameters, SessionTable
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
 from target.runtime.event_loop import BUSY_POLL_SECONDS
-from target.runtime.loop_handoff import HandoffLoop, noop
+from target.runtime.lean_loop import noop
+from target.runtime.loop_handoff import HandoffLoop
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, reset_connection, send_now
 from target.scsi.unit.lun_mask import NO_RULES, LunMask

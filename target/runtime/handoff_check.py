@@ -1,4 +1,4 @@
-"""The start-up check of whether this interpreter can run the event-loop handoff of ``loop_handoff``. [IO]"""
+"""The start-up check of whether this interpreter can run ``lean_loop`` and its handoff (``loop_handoff``). [IO]"""
 
 import asyncio
 import contextvars
@@ -40,10 +40,11 @@ def find_handoff_obstacle() -> str:
 
 def _find_missing_names(loop: asyncio.AbstractEventLoop) -> list[str]:
     private_names = (
-        (loop, "_ready"),
-        (loop, "_run_once"),
-        (loop, "_stopping"),
-        (asyncio.Handle, "_context"),
+        *((loop, name) for name in ("_ready", "_run_once", "_stopping", "_closed", "_scheduled")),
+        (loop, "_timer_cancelled_count"),
+        *((getattr(loop, "_selector", None), name) for name in ("_selector", "_fd_to_key")),
+        *((asyncio.Handle, name) for name in ("_context", "_cancelled", "_callback", "_args")),
+        *((asyncio.TimerHandle, name) for name in ("_when", "_scheduled")),
         (asyncio.events, "_set_running_loop"),
         (asyncio.tasks, "_enter_task"),
         (asyncio.tasks, "_leave_task"),

@@ -17,12 +17,12 @@ import asyncio
 import sys
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
-from selectors import BaseSelector
 from typing import Any, Final, TypeAlias
+
+from target.runtime.lean_loop import LeanLoop, Poll, noop
 
 HANDOFF_AFTER_SECONDS: Final = 0.004
 """How often the monitor thread checks for a callback that is blocked in disk I/O.
@@ -46,39 +46,8 @@ def current_handoff() -> "Handoff | None":
     return loop.handoff if isinstance(loop, HandoffLoop) else None
 
 
-def noop() -> None:
-    """Do nothing. The default for :attr:`HandoffLoop.on_handoff`."""
-
-
 _CURRENT_TASK_IS_PER_LOOP: Final = sys.version_info < (3, 14)
 """True before Python 3.14, which tracks the current task per thread instead of per loop."""
-
-
-class _ReadyQueue(deque[asyncio.Handle]):
-    """The loop's queue of callbacks, from which it takes every callback immediately before running it."""
-
-    __slots__ = ("_loop", "blocked_callbacks")
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__()
-        self._loop = loop
-        self.blocked_callbacks = 0
-
-    def popleft(self) -> asyncio.Handle:
-        """Remove and return the next callback to run, with a copy of its ``contextvars`` context if that is in use.
-
-        A callback that is blocked in disk I/O stays inside its context, and no second thread can enter that context.
-        Other callbacks may share it, for example those of the same transport.
-        """
-        if not self:  # a resumed thread finishes its iteration, but other threads have already run its callbacks
-            return asyncio.Handle(noop, (), self._loop)
-        handle: Any = deque.popleft(self)
-        if self.blocked_callbacks:
-            try:
-                handle._context.run(noop)
-            except RuntimeError:
-                handle._context = handle._context.copy()
-        return handle  # type: ignore[no-any-return]
 
 
 class _ParkedThread:
@@ -210,19 +179,11 @@ class Handoff:
         (self._spare_threads.pop() if self._spare_threads else self._unblocked_threads.get()).wake()
 
 
-class HandoffLoop(asyncio.SelectorEventLoop):
-    """An event loop that another thread takes over while a callback is blocked in disk I/O.
+class HandoffLoop(LeanLoop):
+    """An event loop that another thread takes over while a callback is blocked in disk I/O."""
 
-    It does not work in asyncio's debug mode, which requires a loop to stay in one thread.
-    """
-
-    _ready: _ReadyQueue
-    _stopping: bool
-    _run_once: Callable[[], None]
-
-    def __init__(self, selector: BaseSelector | None = None) -> None:
-        super().__init__(selector)
-        self._ready = _ReadyQueue(self)
+    def __init__(self, wrap_poll: Callable[[Poll], Poll] = lambda poll: poll) -> None:
+        super().__init__(wrap_poll)
         self.handoff = Handoff(self)
         self.on_handoff: Callable[[], None] = noop
         """A function that continues the other work of a callback that is blocked in disk I/O.
@@ -230,22 +191,17 @@ class HandoffLoop(asyncio.SelectorEventLoop):
         The thread that takes over the event loop runs it before any other callback.
         """
 
-    @property
-    def ready_count(self) -> int:
-        """The number of callbacks that are ready to run."""
-        return len(self._ready)
-
     def prepare_handoff(self) -> None:
         """Prepare the loop to run in another thread while the current callback is blocked.
 
         Counts the callback as blocked, and schedules :attr:`on_handoff` ahead of all other ready callbacks.
         """
-        self._ready.blocked_callbacks += 1
+        self._suspended_callbacks += 1
         self._ready.appendleft(asyncio.Handle(self.on_handoff, (), self))
 
     def finish_handoff(self) -> None:
         """Stop counting a callback as blocked, because its disk I/O has returned and its thread has the loop again."""
-        self._ready.blocked_callbacks -= 1
+        self._suspended_callbacks -= 1
 
     def run_until_stopped(self) -> None:
         """Run loop iterations in a takeover thread until the loop is stopped."""

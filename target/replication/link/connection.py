@@ -24,7 +24,8 @@ from target.replication.link.protocol import LinkEvent, LinkOpened, LinkProtocol
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.send_window import SendWindow
 from target.replication.link.tls import LinkTls, TlsStream, detach_unless_tls
-from target.runtime.loop_handoff import HandoffLoop, noop
+from target.runtime.lean_loop import noop
+from target.runtime.loop_handoff import HandoffLoop
 from target.runtime.socket_writing import send_now
 
 MAX_INFLIGHT_READS = 32

@@ -1,20 +1,20 @@
-"""The busy-polling selector: when it polls before it blocks, and for how long."""
+"""The busy-polling poller: when it polls before it blocks, and for how long."""
 
 import os
-import selectors
+import select
 import socket
 from collections.abc import Callable, Iterator
 
 import pytest
 
-from target.runtime.event_loop import BUSY_POLL_SECONDS, LONG_BUSY_POLL_SECONDS, BusyPollSelector, new_event_loop
+from target.runtime.event_loop import BUSY_POLL_SECONDS, LONG_BUSY_POLL_SECONDS, BusyPoller, new_event_loop
 
 PROBE_INTERVAL = 32
 """Number of waits per probe, a busy poll that is tried even though polling has not been paying off."""
 
 
 class Machine:
-    """A selector on a fake clock that advances with each poll and sleep. Tests inject events through the hooks."""
+    """A poller on a fake clock that advances with each poll and sleep. Tests inject events through the hooks."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 0.0
@@ -24,20 +24,16 @@ class Machine:
         self.on_poll: Callable[[], None] = lambda: None
         self.on_sleep: Callable[[], None] = lambda: None
         monkeypatch.setattr(os, "sched_yield", self._poll)
-        select = selectors.EpollSelector.select
-
-        def sleep(
-            selector: selectors.EpollSelector, timeout: float | None = None
-        ) -> list[tuple[selectors.SelectorKey, int]]:
-            if timeout:
-                self.now += self.sleep_seconds
-                self.on_sleep()
-            return select(selector, timeout)
-
-        monkeypatch.setattr(selectors.EpollSelector, "select", sleep)
         self.ours, self.theirs = socket.socketpair()
-        self.selector = BusyPollSelector(clock=lambda: self.now)
-        self.selector.register(self.ours, selectors.EVENT_READ)
+        self.epoll = select.epoll()
+        self.epoll.register(self.ours, select.EPOLLIN)
+        self.poller = BusyPoller(self._wait_in_epoll, clock=lambda: self.now)
+
+    def _wait_in_epoll(self, timeout: float) -> list[tuple[int, int]]:
+        if timeout:
+            self.now += self.sleep_seconds
+            self.on_sleep()
+        return self.epoll.poll(timeout)
 
     def _poll(self) -> None:
         self.polls += 1
@@ -45,9 +41,9 @@ class Machine:
         self.on_poll()
 
     def wait(self, timeout: float = 0.0001) -> tuple[bool, int]:
-        """Call select() once. Return whether an event arrived, and the number of polls."""
+        """Wait once. Return whether an event arrived, and the number of polls."""
         before = self.polls
-        ready = self.selector.select(timeout)
+        ready = self.poller.wait(timeout)
         if ready:
             self.ours.recv(16)
         return bool(ready), self.polls - before
@@ -56,7 +52,7 @@ class Machine:
         self.theirs.send(b"x")
 
     def make_poll_succeed(self) -> None:
-        """Wait until the selector polls, and make that poll succeed at once."""
+        """Wait until the poller polls, and make that poll succeed at once."""
         self.on_poll = self.send
         while self.wait() == (False, 0):
             pass
@@ -67,7 +63,7 @@ class Machine:
 def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
     made = Machine(monkeypatch)
     yield made
-    made.selector.close()
+    made.epoll.close()
     made.ours.close()
     made.theirs.close()
 
@@ -79,18 +75,18 @@ def test_ready_event_is_returned_without_polling(machine: Machine) -> None:
     assert machine.wait(0) == (False, 0)  # a zero timeout never polls
 
 
-def test_idle_selector_polls_only_on_periodic_probes(machine: Machine) -> None:
+def test_idle_poller_polls_only_on_periodic_probes(machine: Machine) -> None:
     polled = [number for number in range(1, 2 * PROBE_INTERVAL + 1) if machine.wait()[1]]
     assert polled == [PROBE_INTERVAL, 2 * PROBE_INTERVAL]
 
 
-def test_selector_keeps_polling_while_polls_succeed(machine: Machine) -> None:
+def test_poller_keeps_polling_while_polls_succeed(machine: Machine) -> None:
     machine.make_poll_succeed()
     machine.on_poll = machine.send
     assert [machine.wait() for _ in range(100)] == [(True, 1)] * 100
 
 
-def test_selector_stops_polling_after_repeated_failures(machine: Machine) -> None:
+def test_poller_stops_polling_after_repeated_failures(machine: Machine) -> None:
     for _ in range(20):
         machine.make_poll_succeed()
     polls = [machine.wait()[1] for _ in range(PROBE_INTERVAL)]
@@ -123,7 +119,7 @@ def test_short_sleeps_extend_the_busy_poll_time(machine: Machine) -> None:
 
 
 def test_long_polls_that_always_fail_become_rare(machine: Machine) -> None:
-    """Each event arrives shortly after the selector blocks, but never while it polls."""
+    """Each event arrives shortly after the poller blocks, but never while it polls."""
     machine.sleep_seconds, machine.on_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
     polled = [machine.wait(0.01)[1] for _ in range(10 * PROBE_INTERVAL)]
     assert 0 < sum(map(bool, polled)) <= 10 * PROBE_INTERVAL // 3
@@ -145,7 +141,7 @@ def test_short_sleeps_do_not_cause_polling_on_a_busy_machine(machine: Machine) -
     assert sum(map(bool, polled)) <= 10 * PROBE_INTERVAL // 12
 
 
-def test_selector_stops_polling_after_losing_the_cpu(machine: Machine) -> None:
+def test_poller_stops_polling_after_losing_the_cpu(machine: Machine) -> None:
     for _ in range(20):
         machine.make_poll_succeed()
     machine.step = 3e-3  # another process ran for a whole time slice
@@ -155,13 +151,13 @@ def test_selector_stops_polling_after_losing_the_cpu(machine: Machine) -> None:
     assert machine.wait() == (False, 0)
 
 
-def test_select_without_timeout_blocks_until_an_event(machine: Machine) -> None:
+def test_wait_blocks_until_an_event(machine: Machine) -> None:
     """The event comes from another thread."""
     machine.make_poll_succeed()
     loop = new_event_loop()
     try:
         woken = loop.run_in_executor(None, machine.send)
-        assert machine.selector.select(None)
+        assert machine.poller.wait(60)
         loop.run_until_complete(woken)
     finally:
         loop.run_until_complete(loop.shutdown_default_executor())

@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -17,7 +16,7 @@ from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.site_names import SiteNames
 from storage_model.standards.iscsi_pdu import DataInPdu
 from target.replication.replica.disk_health import DiskStalled, DiskWatchdog
-from target.runtime import handoff_check, loop_handoff
+from target.runtime import handoff_check, lean_loop, loop_handoff
 from target.runtime.event_loop import new_event_loop
 from target.runtime.handoff_check import find_handoff_obstacle
 from target.runtime.loop_handoff import HandoffLoop
@@ -43,7 +42,7 @@ OBSTACLES: dict[str, Callable[[Patch], None]] = {
     "debug mode": lambda patch: patch.setenv("PYTHONASYNCIODEBUG", "1"),
     "asyncio has no _leave_task": lambda patch: patch.delattr(asyncio.tasks, "_leave_task"),
     "self-check failed (TypeError": lambda patch: patch.setattr(HandoffLoop, "prepare_handoff", _raise),
-    "cannot enter context": lambda patch: patch.setattr(loop_handoff._ReadyQueue, "popleft", deque.popleft),
+    "cannot enter context": lambda patch: patch.setattr(lean_loop, "_copy_context_if_entered", id),
     "self-check failed (timeout)": _deadlock,
 }
 
