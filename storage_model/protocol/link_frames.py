@@ -394,10 +394,6 @@ class _LargeFrame:
         self.filled = 0
         self.crc = 0
 
-    @property
-    def is_complete(self) -> bool:
-        return self.filled == len(self.payload)
-
     def feed(self, view: memoryview) -> int:
         """Copy the next payload bytes from ``view``. Return the number of bytes consumed."""
         count = min(len(view), len(self.payload) - self.filled)
@@ -409,6 +405,13 @@ class _LargeFrame:
         """Account for ``count`` more payload bytes, updating the CRC while they are still in the CPU cache."""
         start, self.filled = self.filled, self.filled + count
         self.crc = checksum.crc32c(self.payload[start : self.filled], self.crc)
+
+    def finish(self) -> Frame:
+        """Return the frame, whose payload is complete. Raises RemoteProtocolError."""
+        if self.crc != self.expected_crc:
+            raise _damaged_payload(self.frame)
+        self.frame.payload = self.payload.toreadonly()
+        return self.frame
 
 
 class FrameStream:
@@ -438,12 +441,14 @@ class FrameStream:
         Raises RemoteProtocolError for an invalid frame.
         """
         view, position, end = memoryview(data), 0, len(data)
-        while position < end:
-            if self._large is not None:
-                position += self._large.feed(view[position:])
-                yield from self.payload_received(0)
-                continue
-            if self._partial:
+        while position < end or self._large is not None:
+            if (large := self._large) is not None:
+                position += large.feed(view[position:]) if position < end else 0
+                if large.filled < len(large.payload):
+                    return
+                self._large = None
+                frame: Frame | None = large.finish()
+            elif self._partial:
                 position, frame = self._continue_partial(view, position)
             else:
                 frame, length = self._parse_frame(view, position)
@@ -470,21 +475,10 @@ class FrameStream:
             return None
         return large.payload[large.filled :]
 
-    def payload_received(self, count: int) -> Iterator[Frame]:
-        """Account for ``count`` bytes received into :meth:`payload_buffer`, and yield the frame if it is complete.
-
-        Like :meth:`frames`, this is a generator and has no effect until it is iterated.
-        """
-        large = self._large
-        assert large is not None
-        if count:
-            large.advance(count)
-        if large.is_complete:
-            self._large = None
-            large.frame.payload = large.payload.toreadonly()
-            if large.crc != large.expected_crc:
-                raise _damaged_payload(large.frame)
-            yield large.frame
+    def payload_received(self, count: int) -> None:
+        """Count bytes received into :meth:`payload_buffer`. Call :meth:`frames` next, even without further data."""
+        assert self._large is not None
+        self._large.advance(count)
 
     def _continue_partial(self, view: memoryview, position: int) -> tuple[int, Frame | None]:
         """Complete the buffered partial frame with bytes from ``view``, starting at ``position``.

@@ -29,7 +29,7 @@ from storage_model.standards.iscsi_codes import BHS_LENGTH, RESERVED_TAG, Opcode
 from storage_model.standards.scsi_cdb import FUA, OperationCode
 from storage_model.standards.scsi_task import TaskAttribute
 from storage_model.volume import Buffer, Writes
-from target.iscsi.command_batch import CommandBatch
+from target.iscsi.command_batch import CommandBatch, ParsedCommand
 from target.iscsi.outgoing import SendQueue
 from target.iscsi.outstanding_commands import MIN_ZERO_COPY_BYTES, OutstandingCommands, decode_lun
 from target.scsi.fast_path_unit import FastPathUnit
@@ -64,9 +64,7 @@ _MAX_DEFERRED_WRITE_BYTES: Final = 128 << 10
 _MAX_MERGED_WRITE_BYTES: Final = 16 << 10
 """The largest write that is merged with the one before it. Copying a larger one costs more than a system call."""
 
-_Command: TypeAlias = tuple[int, int, int, int]
-"""A parsed command: (offset of its BHS in the received bytes, ITT, byte offset in the volume, length in bytes)."""
-_Run: TypeAlias = tuple[FastPathUnit, int, list[_Command]]
+_Run: TypeAlias = tuple[FastPathUnit, int, list[ParsedCommand]]
 """Consecutive commands: (their unit, their kind, the commands)."""
 _LENGTH: Final = itemgetter(3)
 _EXTENT: Final = itemgetter(2, 3)
@@ -75,7 +73,9 @@ _EXTENT: Final = itemgetter(2, 3)
 class NewBatch(Protocol):
     """The constructor of ``CommandBatch``, bound to one connection."""
 
-    def __call__(self, headers: bytes, writes: Writes = (), data_in_bytes: int = 0) -> CommandBatch: ...
+    def __call__(
+        self, received: memoryview, parsed: Sequence[ParsedCommand], data_in_bytes: int = 0
+    ) -> CommandBatch: ...
 
 
 class FastPathProvider(Protocol):
@@ -109,8 +109,8 @@ class FastPath:
         self._new_batch = new_batch
         self._response_end = 0
         self._credit = 0  # MaxCmdSN minus StatSN; each response advances both
-        self._deferred: dict[tuple[FastPathUnit, int], list[_Command]] = {}  # by unit and kind
-        self._writing: list[_Command] | None = None  # the writes in progress, which may be blocked on the disk
+        self._deferred: dict[tuple[FastPathUnit, int], list[ParsedCommand]] = {}  # by unit and kind
+        self._writing: list[ParsedCommand] | None = None  # the writes in progress, which may be blocked on the disk
         self.on_written: Callable[[bool], None] | None = None
         """A callback for the end of the stalled write that :meth:`detach` left behind. Gets True on success."""
         self.command_count = 0
@@ -138,7 +138,7 @@ class FastPath:
             waiting = commands
             if kind == _READ and unit.can_read_now:
                 waiting = self._read_now(received, unit, commands)
-            elif kind == _WRITE:
+            elif kind == _WRITE and unit.can_write_now:
                 self._writing = commands
                 is_written = unit.volume.write_now(_list_writes(received, commands))
                 self._writing = None
@@ -168,15 +168,15 @@ class FastPath:
         """
         assert self._writing is not None
         position, _, _, length = self._writing[-1]
-        stalled = self._new_batch(_join_headers(received, self._writing))
+        stalled = self._new_batch(received, self._writing)
         return self._finish(received), stalled, position + BHS_LENGTH + length
 
-    def _read_now(self, received: memoryview, unit: FastPathUnit, commands: list[_Command]) -> list[_Command]:
+    def _read_now(self, received: memoryview, unit: FastPathUnit, commands: list[ParsedCommand]) -> list[ParsedCommand]:
         """Read into the response buffer, with one operation for adjacent commands. Return those that must wait."""
         buffer, end, stat_sn, credit = self._response_buffer, self._response_end, self._outgoing.stat_sn, self._credit
         exp_cmd_sn, lun = self._outgoing.window.exp_cmd_sn, bytes(received[commands[0][0] + 8 : commands[0][0] + 16])
         places: list[memoryview] = []
-        waiting: list[_Command] = []
+        waiting: list[ParsedCommand] = []
         first, first_end, count, readv_now = 0, end, len(commands), unit.volume.readv_now
         for following, (_, itt, offset, length) in enumerate(commands, 1):
             _pack_data_in(
@@ -193,7 +193,7 @@ class FastPath:
         self._response_end, self._outgoing.stat_sn = end, stat_sn & _SN_MASK
         return waiting
 
-    def _respond_to_writes(self, commands: list[_Command]) -> None:
+    def _respond_to_writes(self, commands: list[ParsedCommand]) -> None:
         buffer, end, stat_sn, credit = self._response_buffer, self._response_end, self._outgoing.stat_sn, self._credit
         exp_cmd_sn = self._outgoing.window.exp_cmd_sn
         for _, itt, _, _ in commands:
@@ -204,25 +204,28 @@ class FastPath:
     def _finish(self, received: memoryview) -> Sequence[Buffer]:
         """Submit the deferred commands, in one batch for each unit and kind. Return the responses of the others."""
         deferred, self._deferred = self._deferred, {}
+        if deferred:
+            received = memoryview(received.tobytes())  # the buffer is reused; all batches share this copy
         for (unit, kind), commands in deferred.items():
             if kind & WRITE:
                 self._submit_writes(received, unit, commands, fua=kind == _FUA_WRITE)
                 continue
-            batch = self._new_batch(_join_headers(received, commands), (), sum(map(_LENGTH, commands)))
+            batch = self._new_batch(received, commands, sum(map(_LENGTH, commands)))
             if not (
                 unit.submit_reads(batch, list(map(_EXTENT, commands))) if kind == _READ else unit.submit_flush(batch)
             ):
                 batch.requeue()
         return (self._response_buffer[: self._response_end],) if self._response_end else ()
 
-    def _submit_writes(self, received: memoryview, unit: FastPathUnit, commands: list[_Command], *, fua: bool) -> None:
-        """Submit writes in batches of a limited size, with a copy of their data, because ``received`` is reused."""
+    def _submit_writes(
+        self, received: memoryview, unit: FastPathUnit, commands: list[ParsedCommand], *, fua: bool
+    ) -> None:
+        """Submit writes in batches of a limited size."""
         step = max(1, _MAX_DEFERRED_WRITE_BYTES * len(commands) // sum(map(_LENGTH, commands)))
         for first in range(0, len(commands), step):
             part = commands[first : first + step]
-            writes = _list_writes(received, part, should_copy=True)
-            batch = self._new_batch(_join_headers(received, part), writes)
-            if not unit.submit_writes(batch, writes, fua=fua):
+            batch = self._new_batch(received, part)
+            if not unit.submit_writes(batch, _list_writes(received, part), fua=fua):
                 batch.requeue()
 
     def _parse_eligible(self, received: memoryview, max_cmd_sn: int) -> tuple[list[_Run], int]:
@@ -234,7 +237,7 @@ class FastPath:
         last_lun, unit = b"", None
         units: dict[bytes, FastPathUnit | None] = {}
         runs: list[_Run] = []
-        commands: list[_Command] = []
+        commands: list[ParsedCommand] = []
         while end - position >= BHS_LENGTH:
             if kind := _KINDS_16.get(received[position + _CDB_OFFSET]):
                 opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, blocks, group, control = (
@@ -285,11 +288,7 @@ class FastPath:
         return runs, position
 
 
-def _join_headers(received: memoryview, commands: list[_Command]) -> bytes:
-    return b"".join([received[position : position + BHS_LENGTH] for position, _, _, _ in commands])
-
-
-def _list_writes(received: memoryview, commands: list[_Command], *, should_copy: bool = False) -> Writes:
+def _list_writes(received: memoryview, commands: list[ParsedCommand]) -> Writes:
     """Return the offset and data of the WRITE ``commands``. Small adjacent ones become one write."""
     writes: list[tuple[int, Buffer]] = []
     merged: list[Buffer] = []  # the data to append to the last write
@@ -301,7 +300,7 @@ def _list_writes(received: memoryview, commands: list[_Command], *, should_copy:
         else:
             if merged:
                 writes[-1], merged = (writes[-1][0], b"".join([writes[-1][1], *merged])), []
-            writes.append((offset, data.tobytes() if should_copy else data))
+            writes.append((offset, data))
         next_offset = offset + length
     if merged:
         writes[-1] = writes[-1][0], b"".join([writes[-1][1], *merged])

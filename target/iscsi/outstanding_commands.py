@@ -244,15 +244,17 @@ class OutstandingCommands:
         if data_in_bytes:
             self._reserve_data_in(data_in_bytes)
 
-    def split_batch(self, tags: Sequence[int], headers: bytes) -> list[OutstandingCommand]:
+    def split_batch(self, tags: Sequence[int], pdus: Sequence[memoryview]) -> list[OutstandingCommand]:
         """Create and return a running command for each tag of a batch, so that each can get its own status.
 
-        ``headers`` holds their 48-byte PDU headers, concatenated. The caller must complete or requeue each command.
+        Each of ``pdus`` begins with a command and its data. The caller must complete or requeue each command.
         """
         self._batched_tags.difference_update(tags)
         commands = [
-            OutstandingCommand(RawPdu(headers[at : at + BHS_LENGTH]), self.nexus)
-            for at in range(0, len(headers), BHS_LENGTH)
+            OutstandingCommand(
+                RawPdu(bytes(pdu[:BHS_LENGTH]), data=pdu[BHS_LENGTH:][: int.from_bytes(pdu[5:8])]), self.nexus
+            )
+            for pdu in pdus
         ]
         for command in commands:
             command.is_running = True

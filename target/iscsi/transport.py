@@ -255,6 +255,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
         self._is_pumping = False
+        self._has_unsent = False  # whether the transport's buffer has data
         self._pending_events: Iterator[Event] = iter(())
         self._is_resume_scheduled = False
         self._session: tuple[SessionKey, ITNexus] | None = None
@@ -315,7 +316,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             return
         if self._receive(self._connection, nbytes):
             self._receive_more(self._connection)
-        elif self._portal.is_sole_sender(self):
+        elif self._portal.is_sole_sender(self) and self._connection.is_idle:
             self._busy_poll(self._connection)
 
     def _receive(self, connection: Connection, nbytes: int) -> bool:
@@ -389,7 +390,7 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _on_stalled_writes_done(self, batch: CommandBatch, unregister: Callable[[], None], done: bool) -> None:
         unregister()
-        batch.complete_each([None if done else _RETRY_OUTCOME] * len(batch))
+        batch.complete_each([None if done else _RETRY_OUTCOME] * batch.command_count)
 
     def _open_fast_path(self, connection: Connection) -> None:
         callbacks = BatchCallbacks(self._on_batch_done, self._on_command_done, self._pump)
@@ -435,7 +436,7 @@ class PortalConnection(asyncio.BufferedProtocol):
     def _can_receive(self) -> bool:
         """Return whether a direct read is allowed: the socket is open, reading is not paused, and no data is unsent."""
         transport = self._transport
-        return not transport.is_closing() and transport.is_reading() and not transport.get_write_buffer_size()
+        return not transport.is_closing() and transport.is_reading() and not self._has_unsent
 
     def _receive_into(self, buffer: memoryview) -> int:
         """Read from the socket and return the byte count. Return 0 if no data, or on errors, which asyncio reports."""
@@ -460,14 +461,16 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._start(self._clean_up(), lambda _: None)
 
     def pause_writing(self) -> None:
+        self._has_unsent = True
         if self._connection is not None:
             self._connection.pause_writing(True)
 
     def resume_writing(self) -> None:
+        self._has_unsent = False
         self._loop.call_soon(self._resume_after_drain)  # deferred: an error here would close the transport twice
 
     def _resume_after_drain(self) -> None:
-        if self._transport.is_closing() or self._transport.get_write_buffer_size():
+        if self._transport.is_closing() or self._has_unsent:
             return
         self._transport.resume_reading()
         if self._connection is not None:
@@ -525,10 +528,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         if transport.is_closing():
             return
         try:
-            if transport.get_write_buffer_size():
-                rest = read_ranges(buffers)
-            else:
-                rest = send_now(self._socket, self._descriptor, buffers)
+            rest = read_ranges(buffers) if self._has_unsent else send_now(self._socket, self._descriptor, buffers)
         except FileRangeUnreadable as error:  # part of a PDU may already have been sent
             log.error("%s: connection dropped in the middle of a read: %s", self._name, error)
             self.abort()
@@ -691,10 +691,10 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._connection.complete(command, outcome)
         self._schedule_resume()
 
-    def _on_batch_done(self) -> None:
+    def _on_batch_done(self, has_backlog: bool) -> None:
         connection = self._connection
         assert connection is not None
-        if self._is_pumping or connection.has_backlog or self._is_resume_scheduled:
+        if self._is_pumping or has_backlog or self._is_resume_scheduled:
             self._schedule_resume()
         elif buffers := connection.data_to_send():  # a pump would find no command to start
             self._write(buffers)

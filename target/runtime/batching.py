@@ -44,10 +44,14 @@ class Batcher(Generic[Item, Result]):
     def submit(self, item: Item) -> "Future[Result]":
         """Return a future of the result for ``item``. The item is executed even if that future is cancelled."""
         result: EagerFuture[Result] = EagerFuture()
+        if self._was_alone and not (self._running or self._items) and self._is_urgent(item):
+            self._running.append(results := [result])
+            eager.run(self._execute([item]), self._tasks, partial(self._finish, results))
+            return result
         self._items.append(item)
         self._waiting.append(result)
         if len(self._items) == 1 and len(self._running) < self._concurrency:
-            self._start(at_once=self._was_alone and not self._running and self._is_urgent(item))
+            self._start(at_once=False)
         return result
 
     async def stop(self) -> None:

@@ -25,7 +25,7 @@ def send_now(sock: TransportSocket, descriptor: int, buffers: Sequence[Sendable]
     ``descriptor`` is the file descriptor of ``sock``. Raises FileRangeUnreadable.
     """
     try:
-        sent = os.writev(descriptor, cast("list[Buffer]", buffers[:_IOV_MAX]))
+        sent = os.writev(descriptor, buffers[:_IOV_MAX])  # type: ignore[arg-type]
     except TypeError:  # the list contains a FileRange; catching this is cheaper than checking each item
         return _send_with_ranges(sock, descriptor, buffers)
     except OSError:  # buffer full or connection lost: the transport handles both

@@ -13,7 +13,6 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Hashable
-from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeAlias, TypeVar
 from weakref import WeakSet
@@ -25,8 +24,7 @@ _IDLE_SECONDS = 10.0
 """How long a thread waits for work before it ends."""
 
 _T = TypeVar("_T")
-Done: TypeAlias = Callable[[Any, BaseException | None], object]
-_Call: TypeAlias = tuple["WorkerThreads", Callable[[], Any], Done, asyncio.AbstractEventLoop]
+_Call: TypeAlias = tuple["WorkerThreads", Callable[[], Any], EagerFuture[Any], asyncio.AbstractEventLoop]
 
 
 class WorkerThreads:
@@ -51,13 +49,11 @@ class WorkerThreads:
         """Return the number of threads in the pool."""
         return len(self._pool.threads)
 
-    def call(self, work: Callable[[], Any], done: Done) -> None:
-        """Run ``work`` in a thread, and then ``done(result, None)`` or ``done(None, error)`` on the running loop.
-
-        Raises OSError after :meth:`shut_down`.
-        """
+    def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
+        """Run ``work`` in a thread and return a future for its result. Raises OSError after :meth:`shut_down`."""
         self._loop = loop = asyncio.get_running_loop()
-        pool, call = self._pool, (self, work, done, loop)
+        future: EagerFuture[_T] = EagerFuture(loop=loop)
+        pool, call = self._pool, (self, work, future, loop)
         with pool.lock:
             if self._is_closed:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
@@ -69,11 +65,6 @@ class WorkerThreads:
                 pool.load += 1
                 pool.queue.put(call)
             self._unfinished += 1
-
-    def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
-        """Run ``work`` in a thread and return a future for its result. Raises OSError after :meth:`shut_down`."""
-        future: EagerFuture[_T] = EagerFuture()
-        self.call(work, partial(_complete, future))
         return future
 
     def abandon(self) -> None:
@@ -95,10 +86,6 @@ class WorkerThreads:
         if all(user._loop is None or user._loop.is_closed() for user in self._pool.users):
             self._pool.stop_if_idle()
         self._drained.set()
-
-
-def _complete(future: EagerFuture[Any], result: Any, error: BaseException | None) -> None:
-    future.complete(result if error is None else error)
 
 
 class _Pool:
@@ -138,19 +125,18 @@ class _Pool:
                 continue
             if call is None:
                 return
-            user, work, done, loop = call
-            result, error = None, None
+            user, work, future, loop = call
             try:
                 result = work()
-            except BaseException as raised:  # pass every exception on to the waiter
-                error = raised
-            with self.lock:  # before ``done``, so that a call from there starts no second thread
+            except BaseException as error:  # pass every exception on to the waiter
+                result = error
+            with self.lock:  # before the result, so that a call that follows it starts no second thread
                 self.load -= 1
             try:  # noqa: SIM105  # suppress() would add three Python calls to every flush
-                loop.call_soon_threadsafe(done, result, error)
+                loop.call_soon_threadsafe(future.complete, result)
             except RuntimeError:  # the loop is closed
                 pass
-            with self.lock:  # after ``done``, so that the results of a user with a limit of one arrive in order
+            with self.lock:  # after the result, so that the results of a user with a limit of one arrive in order
                 user._unfinished -= 1
                 if user._backlog:
                     if self.load >= len(self.threads) < self.limit:
@@ -159,7 +145,7 @@ class _Pool:
                     self.queue.put(user._backlog.popleft())
                 elif user._is_closed and not user._unfinished:
                     user._on_drained()
-            del call, user, work, done, loop, result, error  # do not keep buffers alive while waiting for more work
+            del call, user, work, future, loop, result  # do not keep buffers alive while waiting for more work
 
 
 _pools: dict[Hashable, _Pool] = {}

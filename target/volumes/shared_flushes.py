@@ -83,7 +83,7 @@ class SharedFlushes:
         """Return True if a FUA write should join a group, or False if it would wait for a backlog there."""
         if self._backlog_flushes:
             return False
-        if not self._has_backlog:
+        if not self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES):
             return True
         now = self._clock()
         if self._bypassed_since is None:
@@ -93,13 +93,9 @@ class SharedFlushes:
             self._groups.submit(()).cancel()  # it still runs; later flushes report any lost writes
         return False
 
-    @property
-    def _has_backlog(self) -> bool:
-        return self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
-
     async def _commit(self, group: Sequence[Writes]) -> list[_Outcome]:
         """Execute one group. Return the error of each member's own writes; an error of the flush is raised for all."""
-        volume, has_backlog = self._volume, self._has_backlog
+        volume, has_backlog = self._volume, self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
         if (has_backlog or self._backlog_flushes) and any(group):
             return [
                 create_task(_apply(each, volume.write_through)) if each else self._groups.submit(()) for each in group

@@ -5,6 +5,7 @@ therefore remembered as lost until they have been rewritten and flushed.
 """
 
 from collections.abc import Iterable
+from operator import itemgetter
 from typing import Final, TypeAlias
 
 Range: TypeAlias = tuple[int, int]
@@ -17,6 +18,7 @@ GRANULE_SHIFT: Final = 20
 """The log2 of the initial granule size, 1 MiB. The size doubles until :data:`MAX_GRANULES` are enough."""
 MAX_LOST_RANGES: Final = 16384
 """The limit on lost ranges. A rewrite that would split them into more ranges than this is ignored."""
+_OFFSET, _LENGTH = itemgetter(0), itemgetter(1)
 
 
 class _WriteSet:
@@ -36,14 +38,14 @@ class _WriteSet:
         Duplicates are removed if that frees enough. Otherwise the ranges are rounded out to granules of 1 MiB or more.
         """
         exact = self.exact
-        if len({offset for offset, _ in exact}) <= MAX_EXACT_RANGES // 4:
+        if len(set(map(_OFFSET, exact))) <= MAX_EXACT_RANGES // 4:
             distinct = set(exact)
             if len(distinct) <= MAX_EXACT_RANGES // 2:
                 self.exact = list(distinct)
                 return
         if keep_rewritten:
             self.rewritten = merge_ranges([*self.rewritten, *exact])[:MAX_LOST_RANGES]
-        longest = max({length for _, length in exact})
+        longest = max(map(_LENGTH, exact))
         while longest >> self.shift > MAX_GRANULES:
             self._coarsen()
         shift, granules = self.shift, self.granules
@@ -74,14 +76,10 @@ class UnflushedWrites:
         """The (offset, length) of recent unflushed writes. For speed, the write path appends to it directly."""
         self._flushing: dict[int, _WriteSet] = {}
         self._flush_count = 0
-        self._lost_ranges: list[Range] = []
+        self.lost_ranges: list[Range] = []
+        """The possibly lost ranges, sorted and disjoint. Read-only."""
         self.loss_count = 0
         """The number of writeback failures so far."""
-
-    @property
-    def lost_ranges(self) -> list[Range]:
-        """The possibly lost ranges, sorted and disjoint."""
-        return self._lost_ranges
 
     def record_write(self, offset_bytes: int, length_bytes: int) -> None:
         """Record a range as unflushed before writing it.
@@ -100,7 +98,7 @@ class UnflushedWrites:
         recorded again: as lost if a writeback has failed meanwhile, and otherwise as unflushed or durable.
         """
         if loss_count != self.loss_count:
-            self._lost_ranges = merge_ranges([*self._lost_ranges, (offset_bytes, length_bytes)])
+            self.lost_ranges = merge_ranges([*self.lost_ranges, (offset_bytes, length_bytes)])
         elif is_durable:
             self.record_durable_write(offset_bytes, length_bytes)
         else:
@@ -108,7 +106,7 @@ class UnflushedWrites:
 
     def compact(self) -> None:
         """Shrink :attr:`recent`, the list of recent writes. Call when it is longer than :data:`MAX_EXACT_RANGES`."""
-        self._written.compact(keep_rewritten=bool(self._lost_ranges))
+        self._written.compact(keep_rewritten=bool(self.lost_ranges))
         self.recent = self._written.exact
 
     def exceeds(self, write_count: int, length_bytes: int) -> bool:
@@ -116,7 +114,7 @@ class UnflushedWrites:
         recent = self.recent
         if self._written.granules or len(recent) > write_count:
             return True
-        return sum([length for _, length in recent]) > length_bytes
+        return sum(map(_LENGTH, recent)) > length_bytes
 
     def begin_flush(self) -> int:
         """Record the start of a flush and return its number for :meth:`end_flush`."""
@@ -128,9 +126,9 @@ class UnflushedWrites:
 
     def end_flush(self, number: int) -> None:
         """Record a successful flush: all writes that preceded its start are durable and no longer lost."""
-        for earlier in [flush for flush in self._flushing if flush <= number]:
+        while self._flushing and (earlier := min(self._flushing)) <= number:
             written = self._flushing.pop(earlier)
-            if self._lost_ranges:
+            if self.lost_ranges:
                 self._clear_rewritten([*written.rewritten, *written.exact])
 
     def record_durable_write(self, offset_bytes: int, length_bytes: int) -> None:
@@ -138,19 +136,19 @@ class UnflushedWrites:
 
         Call this only if no writeback error has occurred since that write began.
         """
-        if self._lost_ranges:
+        if self.lost_ranges:
             self._clear_rewritten([(offset_bytes, length_bytes)])
 
     def _clear_rewritten(self, rewritten: list[Range]) -> None:
-        left = subtract_ranges(self._lost_ranges, merge_ranges(rewritten))
-        if len(left) <= max(MAX_LOST_RANGES, len(self._lost_ranges)):
-            self._lost_ranges = left
+        left = subtract_ranges(self.lost_ranges, merge_ranges(rewritten))
+        if len(left) <= max(MAX_LOST_RANGES, len(self.lost_ranges)):
+            self.lost_ranges = left
 
     def mark_all_lost(self, size_bytes: int) -> None:
         """Mark all unflushed ranges as lost, clipped to ``size_bytes``. The kernel does not report which one failed."""
         unflushed = (written.ranges() for written in (self._written, *self._flushing.values()))
-        everything = merge_ranges([*self._lost_ranges, *(each for ranges in unflushed for each in ranges)])
-        self._lost_ranges = [(offset, min(length, size_bytes - offset)) for offset, length in everything]
+        everything = merge_ranges([*self.lost_ranges, *(each for ranges in unflushed for each in ranges)])
+        self.lost_ranges = [(offset, min(length, size_bytes - offset)) for offset, length in everything]
         self._flushing = {}
         self._start_write_set()
         self.loss_count += 1
@@ -161,7 +159,7 @@ class UnflushedWrites:
 
     def clear_lost(self) -> None:
         """Discard the lost ranges, once the caller has taken over their recovery."""
-        self._lost_ranges = []
+        self.lost_ranges = []
 
 
 def merge_ranges(ranges: Iterable[Range]) -> list[Range]:

@@ -18,6 +18,7 @@ _OFFSET_PAST_EOF: Final = 1 << 62
 """An offset beyond any data, so that sync_file_range(2) does not wait but still reports errors for the whole file."""
 _DATA_LOSS_ERRNOS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
 _LIBC = ctypes.CDLL(None, use_errno=True)
+_LIBC.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_longlong, ctypes.c_longlong, ctypes.c_uint)
 
 _T = TypeVar("_T")
 
@@ -64,6 +65,8 @@ class WriteBackErrors:
         This must happen before any flush consumes an error. The file is opened through /proc, which works after a
         rename.
         """
+        if self._probe_descriptor >= 0:
+            return
         with self._lock, suppress(OSError):  # without /proc, only concurrent flushes can miss an error
             if self._probe_descriptor < 0:
                 self._probe_descriptor = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
@@ -90,6 +93,5 @@ class WriteBackErrors:
 
 def _consume_error(descriptor: int) -> bool:
     """Return whether the open file description has an unreported writeback error, and clear it."""
-    arguments = ctypes.c_longlong(_OFFSET_PAST_EOF), ctypes.c_longlong(1), ctypes.c_uint(_SYNC_FILE_RANGE_WAIT_BEFORE)
-    failed: int = _LIBC.sync_file_range(ctypes.c_int(descriptor), *arguments)
+    failed: int = _LIBC.sync_file_range(descriptor, _OFFSET_PAST_EOF, 1, _SYNC_FILE_RANGE_WAIT_BEFORE)
     return failed != 0 and ctypes.get_errno() in _DATA_LOSS_ERRNOS

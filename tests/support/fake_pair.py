@@ -13,7 +13,7 @@ class FakePair:
     """The part of ``PairCoordinator`` that every command needs. It admits all commands and forwards none."""
 
     allows_all_access = False
-    confirms_reads = False
+    local_access = True, True
     replicates_reserve = False
     is_quorum = False
     peer_heartbeat = None

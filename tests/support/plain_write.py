@@ -12,15 +12,12 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 class _BatchOfOne:
     """``TaskBatch`` with a single task."""
 
-    is_split = True
+    command_count = 1
 
     def __init__(self, task: ScsiTask) -> None:
         self.tasks = (task,)
         self.outcome: Completion[TaskOutcome | None] = Completion()
         """The task's outcome, or None if the task must be retried on the general path."""
-
-    def __len__(self) -> int:
-        return 1
 
     def complete_all(self, data_in: object) -> None:
         self.outcome.complete(TaskOutcome())

@@ -165,9 +165,11 @@ class PairControl:
         return self.replica.allows_all_access and not self.replica.group.is_isolated
 
     @property
-    def confirms_reads(self) -> bool:
-        """True while no read can complete before the peer has confirmed it."""
-        return self.replica.is_active_active and not self.replica.can_read_by_lease
+    def local_access(self) -> tuple[bool, bool]:
+        """Whether a read, and whether a write, may be able to complete without the peer."""
+        replica = self.replica
+        can_read = not replica.is_active_active or replica.can_read_by_lease
+        return can_read, not (replica.is_mirror_source or replica.forwards_writes)
 
     def check_current(self, access: MediumAccess) -> None:
         """Raise a path failure if the local replica is known not to be current."""

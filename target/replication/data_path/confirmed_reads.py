@@ -95,8 +95,6 @@ class ConfirmedReads:
         """Have the peer confirm data that has just been read. ``done`` receives False if the data may be stale."""
         epoch = self._replica.record.committed.epoch
         self._queue_confirm(extents, lambda reply: done(isinstance(reply, Frame) and self._is_confirmed(reply, epoch)))
-        if len(extents) >= _MIN_READS_TO_SEND_AT_ONCE:
-            self._send_queued()
 
     def _is_confirmed(self, reply: Frame, epoch: int) -> bool:
         """Return True if data that was read in ``epoch`` is still current, given the peer's ``reply`` to CONFIRM."""
@@ -123,12 +121,15 @@ class ConfirmedReads:
         return replica.range_lock.is_free(extents)
 
     def _queue_confirm(self, extents: Sequence[tuple[int, int]], on_reply: Callable[[Frame | LinkDown], None]) -> None:
-        if not self._unsent or len(self._unsent[-1].extents) + len(extents) > MAX_CONFIRM_EXTENTS:
+        if is_new := not self._unsent or len(self._unsent[-1].extents) + len(extents) > MAX_CONFIRM_EXTENTS:
             self._unsent.append(_Batch())
-            self._replica.link.call_soon(self._send_queued)
         batch = self._unsent[-1]
         batch.extents += extents
         batch.callbacks.append(on_reply)
+        if len(extents) >= _MIN_READS_TO_SEND_AT_ONCE:
+            self._send_queued()
+        elif is_new:
+            self._replica.link.call_soon(self._send_queued)
 
     def _send_queued(self) -> None:
         while self._unsent and self._in_flight < _MAX_CONFIRMS_IN_FLIGHT:

@@ -531,7 +531,7 @@ def describe_mirror_failure(reply: Frame | LinkDown, sites: SiteNames) -> str:
 
 def _list_regions(extents: Extents) -> Collection[int]:
     """Return the regions that ``extents`` touch, possibly with duplicates."""
-    if len(extents) == 1:  # an unmap can have millions of regions
+    if len(extents) == 1 and extents[0][1] > REGION_BYTES:  # an unmap can have millions of regions
         ((offset, length),) = extents
         return range(offset // REGION_BYTES, (offset + length - 1) // REGION_BYTES + 1)
     regions: list[int] = []

@@ -4,6 +4,7 @@ While the pair is in SMPL, commands go directly to the local volume.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from operator import itemgetter
 from typing import TypeVar, cast
 
 from storage_model.errors import CheckCondition
@@ -31,6 +32,7 @@ from target.snapshots.snapshot_volume import has_snapshots
 from target.volumes.zeroing import write_zeros
 
 T = TypeVar("T")
+_DATA = itemgetter(1)
 _SMPL, _P_VOL = PairRole.SMPL, PairRole.P_VOL  # enum lookups are slow in Python 3.11
 
 
@@ -145,7 +147,7 @@ class PairedVolume:
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
     ) -> bool:
         """Start replicated writes: a P-VOL mirrors them to the peer, and a stretched S-VOL forwards them."""
-        replica, length = self._replica, sum([len(data) for _, data in writes])
+        replica, length = self._replica, sum(map(len, map(_DATA, writes)))
         if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(length):
             return False
         writer = self._secondary.forwarded_writes if replica.forwards_writes else self._primary

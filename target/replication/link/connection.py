@@ -147,7 +147,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self.window = SendWindow()
         self._housekeeping_at = 0.0
         self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
-        self._expects_large = False  # the last payload was large, so the next one probably is too
+        self._next_buffer = owner.receive_buffer  # receives the next bytes, after TLS
         self.hello = owner.make_hello(is_probe=is_probe)
         self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.sites)
         self._tls = None if owner.tls is None else TlsStream(owner.tls, is_dialer=owner.is_dialer)
@@ -211,18 +211,7 @@ class LinkConnection(asyncio.BufferedProtocol):
             self.disconnect("the client uses another protocol")
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        if self._tls is not None:
-            return self._owner.ciphertext_buffer
-        return self._shared_buffer() if self._payload_buffer is None else self._payload_buffer
-
-    def _shared_buffer(self) -> memoryview:
-        """Return the receive buffer that all connections share.
-
-        If a large payload is likely to come next, return only enough space for a frame header. The payload can then be
-        received into a buffer of its own, without a copy.
-        """
-        buffer = self._owner.receive_buffer
-        return buffer[:HEADER_LENGTH] if self._expects_large else buffer
+        return self._next_buffer if self._tls is None else self._owner.ciphertext_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._tls is not None:
@@ -236,7 +225,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         try:
             if self._is_securing and not self._secure(tls):
                 return
-            while count := tls.decrypt_into(self._payload_buffer or self._shared_buffer()):
+            while count := tls.decrypt_into(self._next_buffer):
                 self._process_bytes(count)
                 if not tls.has_data or self.closed.done():
                     return
@@ -261,15 +250,15 @@ class LinkConnection(asyncio.BufferedProtocol):
         If a large frame is being received, the first bytes are in its payload buffer. The rest are in the shared
         receive buffer.
         """
-        now, payload_buffer = time.monotonic(), self._payload_buffer
-        self._has_received, self._expects_large = True, payload_buffer is not None
-        if payload_buffer is None:
-            events = self._link.receive_data(self._owner.receive_buffer[:nbytes], now)
-        else:
-            events = self._link.payload_received(min(nbytes, len(payload_buffer)), now)
-            if nbytes > len(payload_buffer):
-                events += self._link.receive_data(self._owner.receive_buffer[: nbytes - len(payload_buffer)], now)
-        self._payload_buffer = self._link.payload_buffer()  # first, because a handoff lets the next receive begin
+        filled, shared = self._payload_buffer, self._owner.receive_buffer
+        if filled is not None:
+            self._link.payload_received(count := min(nbytes, len(filled)))
+            nbytes -= count
+        events = self._link.receive_data(shared[:nbytes], time.monotonic())
+        # First prepare the next receive, which a handoff lets begin. A large payload is probably followed by another
+        # one; if only its header is received, that payload too goes into a buffer of its own without a copy.
+        self._has_received, self._payload_buffer = True, self._link.payload_buffer()
+        self._next_buffer = self._payload_buffer or (shared if filled is None else shared[:HEADER_LENGTH])
         self._handle(iter(events))
         return len(events)
 
@@ -297,9 +286,7 @@ class LinkConnection(asyncio.BufferedProtocol):
                 return
             # After a large payload, read only the next header, because another large payload may follow it.
             buffers = (
-                (self._shared_buffer(),)
-                if self._payload_buffer is None
-                else (self._payload_buffer, buffer[:HEADER_LENGTH])
+                (self._next_buffer,) if self._payload_buffer is None else (self._next_buffer, buffer[:HEADER_LENGTH])
             )
             try:
                 nbytes = os.readv(self._descriptor, buffers)
@@ -472,7 +459,7 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _flush(self) -> None:
         self._is_flush_pending = False
         self._queued_frames = 0
-        if self._transport is not None and not self._transport.is_closing() and (data := self._take_data()):
+        if self._transport is not None and not self.closed.done() and (data := self._take_data()):
             self._send(self._transport, data)
 
     def _take_data(self) -> list[Buffer]:
@@ -493,14 +480,14 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def _send(self, transport: asyncio.Transport, data: list[Buffer]) -> None:
         """Write ``data`` directly to the socket if possible, because the transport would copy all unsent bytes."""
-        if self._unsent or transport.get_write_buffer_size():
+        if self.is_congested:
             self._unsent += data
             self._backlog.on_queued(sum(map(len, data)))
             return
         rest = send_now(self._socket, self._descriptor, data)
         while rest and not transport.is_closing():
             transport.write(b"".join(_pop_chunk(rest)))  # writelines skips flow control in Python 3.12.0 to 3.12.8
-            if transport.get_write_buffer_size():
+            if self.is_congested:
                 self._unsent = rest
                 return
             rest = send_now(self._socket, self._descriptor, rest)

@@ -5,7 +5,6 @@ dead peer. It passes pair-related frames on without interpreting them. Authentic
 runs below it.
 """
 
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from storage_model.errors import RemoteProtocolError
@@ -76,6 +75,8 @@ class LinkProtocol:
         self._hello = hello = replace(hello, peer_identity=peer_identity)
         self._peer: Hello | None = None
         self._stream = FrameStream(MAX_HELLO_LENGTH, can_preallocate=False)
+        self.payload_buffer, self.payload_received = self._stream.payload_buffer, self._stream.payload_received
+        """The ``FrameStream`` methods that receive a large payload in place. :meth:`receive_data` must follow them."""
         first = hello.to_frame()
         first.payload = bytes(first.payload).ljust(_MIN_HELLO_BYTES)
         self._outgoing: list[Buffer] = first.encode()
@@ -96,22 +97,11 @@ class LinkProtocol:
 
     def receive_data(self, data: Buffer, now: float) -> list[LinkEvent]:
         """Process received bytes and return the resulting events, which keep no reference to ``data``."""
-        return self._receive(self._stream.frames(data), now)
-
-    def payload_buffer(self) -> memoryview | None:
-        """Return the buffer for the rest of a large payload, or None. Fill it and call :meth:`payload_received`."""
-        return None if self._has_failed else self._stream.payload_buffer()
-
-    def payload_received(self, count: int, now: float) -> list[LinkEvent]:
-        """Process ``count`` bytes that were received into the buffer from :meth:`payload_buffer`."""
-        return self._receive(self._stream.payload_received(count), now)
-
-    def _receive(self, frames: Iterable[Frame], now: float) -> list[LinkEvent]:
         if self._has_failed:
             return []
         events: list[LinkEvent] = []
         try:
-            for frame in frames:
+            for frame in self._stream.frames(data):
                 if self._is_established and frame.type not in _OWN_FRAMES:
                     events.append(frame)
                     continue

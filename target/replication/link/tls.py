@@ -75,6 +75,7 @@ class TlsStream:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = tls.client_context if is_dialer else tls.server_context
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_side=not is_dialer)
+        self._records: Any = getattr(self._session, "_sslobj", self._session)  # saves a Python call for each record
         self.receive_data = self._incoming.write
         """Add bytes from the socket."""
         self.has_data = False
@@ -90,8 +91,7 @@ class TlsStream:
 
     def decrypt_into(self, buffer: memoryview) -> int:
         """Fill ``buffer`` with received data as far as possible, and return the number of bytes."""
-        filled, size, incoming = 0, len(buffer), self._incoming
-        read: Any = self._session.read  # the type stub omits the form that returns a count
+        filled, size, incoming, read = 0, len(buffer), self._incoming, self._records.read
         try:
             while count := read(size - filled, buffer[filled:]):
                 filled += count
@@ -109,9 +109,9 @@ class TlsStream:
         """Return the bytes to send: those of the handshake, and the records with ``buffers``."""
         if sum(map(len, buffers)) > _MAX_JOINED_BYTES:
             for buffer in buffers:
-                self._session.write(buffer)
+                self._records.write(buffer)
         elif buffers:
-            self._session.write(b"".join(buffers))
+            self._records.write(b"".join(buffers))
         return self._outgoing.read()
 
     @property

@@ -341,8 +341,11 @@ class LinkTransport:
         connection = self._connection
         if connection is None:
             return eager.fail(_link_down_error())
-        limit = self._limits.get(frame.type)
-        return _request_future(connection, frame) if limit is None else self._request_limited(limit, connection, frame)
+        if (limit := self._limits.get(frame.type)) is not None:
+            return self._request_limited(limit, connection, frame)
+        future: EagerFuture[Frame] = EagerFuture()
+        connection.send_request(frame, future.complete, at_once=frame.type is _WRITES)
+        return future
 
     def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         """Send a request, subject to its in-flight limit. ``on_reply`` is called once with the ANSWER or LinkDown."""
@@ -365,7 +368,9 @@ class LinkTransport:
         try:
             if self._connection is not connection:
                 raise LinkDown("the replication link went down")
-            return await _request_future(connection, frame)
+            future: EagerFuture[Frame] = EagerFuture()
+            connection.send_request(frame, future.complete)
+            return await future
         finally:
             limit.release(size)
 
@@ -621,9 +626,3 @@ def _release_and_notify(
 ) -> None:
     limit.release(size)
     on_reply(reply)
-
-
-def _request_future(connection: LinkConnection, frame: Frame) -> "asyncio.Future[Frame]":
-    future: EagerFuture[Frame] = EagerFuture()
-    connection.send_request(frame, future.complete, at_once=frame.type is _WRITES)
-    return future

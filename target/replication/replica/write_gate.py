@@ -24,7 +24,7 @@ class WriteGate:
         """
         while self.close_count:
             await self._open.wait()
-        self.enter_nowait()
+        self.in_flight += 1
 
     def enter_nowait(self) -> None:
         """Count the caller's I/O as in flight, without waiting. The caller has checked that the gate is open."""

@@ -158,8 +158,8 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
     @property
-    def confirms_reads(self) -> bool:
-        """True while no read can complete before the peer has confirmed it."""
+    def local_access(self) -> tuple[bool, bool]:
+        """Whether a read, and whether a write, may be able to complete without the peer."""
         ...
 
     def check_current(self, access: MediumAccess) -> None:

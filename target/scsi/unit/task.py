@@ -81,12 +81,7 @@ class InjectedOutcome(TaskOutcome):
 class TaskBatch(Protocol):
     """Commands that start and complete together. Per-command ``ScsiTask`` objects are created only on demand."""
 
-    def __len__(self) -> int: ...
-
-    @property
-    def is_split(self) -> bool:
-        """True once :attr:`tasks` has been accessed."""
-        ...
+    command_count: int
 
     @property
     def tasks(self) -> Sequence[ScsiTask]:

@@ -73,19 +73,15 @@ class TaskSet:
 
     def add_batch(self, batch: TaskBatch) -> None:
         """Add a batch of SIMPLE tasks."""
-        if batch.is_split:  # split earlier, when disk I/O stalled
-            for task in batch.tasks:
-                self.add(task)
-        else:
-            self._batches[batch] = None
-            self._batched_count += len(batch)
+        self._batches[batch] = None
+        self._batched_count += batch.command_count
 
     def remove_batch(self, batch: TaskBatch) -> bool:
         """Remove a batch. Return False if it was split, in which case its tasks must be removed individually."""
         if batch not in self._batches:
             return False
         del self._batches[batch]
-        self._batched_count -= len(batch)
+        self._batched_count -= batch.command_count
         return True
 
     def split_batch(self, batch: TaskBatch) -> Sequence[ScsiTask]:

@@ -95,7 +95,7 @@ async def execute(host: RawInitiator, commands: list[ScsiCommandPdu]) -> bool:
         pytest.param("a", [_WRITES], 12, id="write at the P-VOL"),
         pytest.param("b", [_WRITES], 18, id="write at the S-VOL"),
         pytest.param("a", [_READS], 10, id="read at the P-VOL"),
-        pytest.param("a", [_WRITES[:1], [_FLUSH]], 580, id="write and flush at depth 1"),  # the goal is 400
+        pytest.param("a", [_WRITES[:1], [_FLUSH]], 400, id="write and flush at depth 1"),
     ],
 )
 async def test_operation_stays_within_its_limit(

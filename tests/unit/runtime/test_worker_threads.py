@@ -81,18 +81,6 @@ def test_closed_event_loop_does_not_kill_a_worker():
     workers.shut_down()
 
 
-async def test_callback_gets_the_result_or_the_error_on_the_loop(workers):
-    outcomes: asyncio.Queue[tuple[object, type, int]] = asyncio.Queue()
-
-    def done(result: object, error: BaseException | None) -> None:
-        outcomes.put_nowait((result, type(error), threading.get_ident()))
-
-    workers.call(lambda: 5, done)
-    assert await outcomes.get() == (5, type(None), threading.get_ident())
-    workers.call(lambda: 1 // 0, done)
-    assert await outcomes.get() == (None, ZeroDivisionError, threading.get_ident())
-
-
 async def test_hung_disk_occupies_only_its_own_threads():
     gate, before = threading.Event(), set(threading.enumerate())
     hung, healthy = [WorkerThreads(4, "test", "hung") for _ in range(100)], WorkerThreads(4, "test", "healthy")
@@ -125,9 +113,10 @@ async def test_user_with_a_limit_of_one_keeps_its_order_in_a_shared_pool():
     results: list[list[int]] = [[] for _ in users]
     for number in range(50):
         for user, own in zip(users, results, strict=True):
-            user.call(partial(int, number), partial(lambda own, result, _: own.append(result), own))
+            user.run(partial(int, number)).add_done_callback(partial(lambda own, done: own.append(done.result()), own))
     for user in users:
         await asyncio.to_thread(user.shut_down)
+    await wait_until(lambda: sum(map(len, results)) == 50 * len(users), what="all results")
     assert results == [list(range(50))] * len(users)
 
 

@@ -140,9 +140,9 @@ async def test_unsent_data_is_delivered_after_local_disconnect() -> None:
 async def test_handler_limit_pauses_reading(length: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """This covers both reads by the event loop and further reads within the same loop iteration."""
     monkeypatch.setattr(connection, "_MAX_HANDLERS", 4)
+    monkeypatch.setattr(transport, "RECEIVE_BUFFER_BYTES", 1024)
     async with two_ends() as (a, b):
         b.released.clear()
-        b.transport.receive_buffer = memoryview(bytearray(1024))
         b.stream.pause_reading()
         answers = [a.transport.request(write_frame(bytes(length))) for _ in range(60)]
         await asyncio.sleep(0)
@@ -195,7 +195,8 @@ async def test_large_payload_bypasses_the_receive_buffer(
     with_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the part that arrives together with the header is copied."""
-    async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
+    monkeypatch.setattr(transport, "RECEIVE_BUFFER_BYTES", 10_000)
+    async with two_ends(certificates(tmp_path) if with_tls else None) as (a, _):
         copied = 0
         received = LinkProtocol.receive_data
 
@@ -205,10 +206,9 @@ async def test_large_payload_bypasses_the_receive_buffer(
             return received(link, data, now)
 
         monkeypatch.setattr(LinkProtocol, "receive_data", count)
-        b.transport.receive_buffer = memoryview(bytearray(10_000))
         answer = await a.transport.request(write_frame(bytes(MEBIBYTE)))
         assert answer.payload == bytes(MEBIBYTE)
-        assert copied < 10_000 + a.transport.receive_buffer.nbytes + 4096
+        assert copied < 2 * 10_000 + 4096
 
 
 async def test_close_without_hello_logs_a_hint_to_check_the_peer_address(caplog: pytest.LogCaptureFixture) -> None:
@@ -235,7 +235,8 @@ def test_unauthenticated_client_gets_no_payload_buffer() -> None:
     space = peer.payload_buffer()
     assert space is not None and len(space) == MEBIBYTE
     space[:] = bytes(MEBIBYTE)
-    assert len(peer.payload_received(MEBIBYTE, 0)) == 1
+    peer.payload_received(MEBIBYTE)
+    assert len(peer.receive_data(b"", 0)) == 1
 
 
 def writelines_of_312(self: Any, buffers: Iterable[Buffer]) -> None:

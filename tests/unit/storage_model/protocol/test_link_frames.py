@@ -147,7 +147,8 @@ class Receiver:
                 self.frames += self.stream.receive_data(destination[:count])
                 self._buffer[:] = b"\xff" * len(self._buffer)
             else:
-                self.frames += self.stream.payload_received(count)
+                self.stream.payload_received(count)
+                self.frames += self.stream.frames(b"")
             data = data[count:]
 
 
@@ -189,7 +190,8 @@ def test_large_payload_is_received_without_a_copy() -> None:
     space = stream.payload_buffer()
     assert space is not None and len(space) == HEADER_LENGTH + len(payload) - 100
     space[:] = data[100 : 100 + len(space)]
-    (frame,) = stream.payload_received(len(space))
+    stream.payload_received(len(space))
+    (frame,) = stream.frames(b"")
     assert frame.payload == payload and stream.payload_buffer() is None
     assert isinstance(frame.payload, memoryview) and frame.payload.readonly and frame.payload.obj is space.obj
     assert stream.receive_data(data[-HEADER_LENGTH:]) == [Frame(FrameType.PING)]
