@@ -19,7 +19,7 @@ from weakref import WeakSet
 
 from target.runtime.eager import EagerFuture
 
-THREADS_PER_DISK = 20
+THREADS_PER_DISK = 16
 _IDLE_SECONDS = 10.0
 """How long a thread waits for work before it ends."""
 

@@ -112,6 +112,8 @@ class FileVolume:
         self._size_bytes = size_bytes
         self._block_length = block_length
         self._workers = WorkerThreads(_MAX_THREADS, "disk", self.disk_id)
+        # A flush may take longer than the timeout of a read or write, so those of other volumes must not wait for it.
+        self._flush_workers = WorkerThreads(_MAX_THREADS, "flush", (self.disk_id, "flush"))
         self._is_in_memory = is_on_memory_fs(descriptor)
         self._cache = PageCache(descriptor)
         self._supports_nowait = not self._is_in_memory  # until RWF_NOWAIT fails with EOPNOTSUPP
@@ -453,7 +455,7 @@ class FileVolume:
         number = self.unflushed.begin_flush()
         work = partial(self._errors.run_and_check, partial(os.fdatasync, self._descriptor), OSError)
         try:
-            await self._run_in_thread(work, writes=True)
+            await self._run_in_thread(work, writes=True, threads=self._flush_workers)
         finally:
             self._handle_writeback_errors()
         self.unflushed.end_flush(number)
@@ -502,6 +504,7 @@ class FileVolume:
     def close_now(self) -> None:
         """Close the file without a flush. Blocks."""
         self._workers.shut_down()  # only abandoned commands can still be running in the threads
+        self._flush_workers.shut_down()
         if self._atomic_log is not None:
             self._atomic_log.close()
         descriptor, self._descriptor = self._descriptor, -1

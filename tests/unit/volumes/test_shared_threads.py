@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from target.runtime.worker_threads import THREADS_PER_DISK
+from target.volumes import file_volume
 from target.volumes.file_volume import FileVolume
 
 SIZE_BYTES = 1 << 20
@@ -29,4 +30,30 @@ async def test_hung_writes_occupy_one_pool_and_queued_ones_count_as_in_flight(
         gate.set()
         await asyncio.gather(*writes)
         for volume in volumes:
+            volume.close_now()
+
+
+async def test_slow_flushes_of_other_volumes_do_not_delay_a_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The write would time out before the flushes do, and its healthy pair would fail over."""
+    gate, flushing = threading.Event(), threading.Semaphore(0)
+    monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
+    idle, *busy = [
+        FileVolume.open(tmp_path / str(each), SIZE_BYTES, create=True) for each in range(THREADS_PER_DISK + 1)
+    ]
+
+    def flush_slowly(descriptor: int) -> None:
+        flushing.release()
+        gate.wait()
+
+    monkeypatch.setattr(os, "fdatasync", flush_slowly)
+    flushes = [asyncio.create_task(volume.flush()) for volume in busy]
+    try:
+        assert await asyncio.to_thread(lambda: all(flushing.acquire(timeout=10) for _ in busy))
+        await asyncio.wait_for(idle.write(0, bytes(SIZE_BYTES)), 10)
+    finally:
+        gate.set()
+        await asyncio.gather(*flushes)
+        for volume in (idle, *busy):
             volume.close_now()
