@@ -50,7 +50,10 @@ class WorkerThreads:
         return len(self._pool.threads)
 
     def run(self, work: Callable[[], _T]) -> "asyncio.Future[_T]":
-        """Run ``work`` in a thread and return a future for its result. Raises OSError after :meth:`shut_down`."""
+        """Run ``work`` in a thread and return a future for its result.
+
+        Raises OSError after :meth:`shut_down`, and if no thread can be started.
+        """
         self._loop = loop = asyncio.get_running_loop()
         future: EagerFuture[_T] = EagerFuture(loop=loop)
         pool, call = self._pool, (self, work, future, loop)
@@ -102,10 +105,16 @@ class _Pool:
         self.stopped: list[threading.Thread] = []
 
     def start_thread(self) -> None:
+        """Add a thread if the system allows it. Raises OSError if the pool is left without any."""
         name = f"{self._name}-{len(self.threads)}"
         thread = threading.Thread(target=self._run_worker, args=(self.queue, self.threads), name=name, daemon=True)
-        thread.start()
-        self.threads.append(thread)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            if not self.threads:
+                raise OSError(errno.EAGAIN, f"{error}; check the process's limits on tasks and memory") from None
+        else:
+            self.threads.append(thread)
 
     def stop_if_idle(self) -> None:
         if self.threads and not self.load:

@@ -517,9 +517,12 @@ class FileVolume:
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
-        if self._descriptor >= 0:
-            self._changing_since[work] = monotonic()  # other volumes may occupy all threads of the disk
-        await self._run_in_thread(partial(self._run_change, work), writes=True)
+        self._changing_since[work] = monotonic()  # other volumes may occupy all threads of the disk
+        try:
+            await self._run_in_thread(partial(self._run_change, work), writes=True)
+        except VolumeError:
+            self._changing_since.pop(work, None)  # it may not have reached a thread
+            raise
         unflushed.end_write(offset_bytes, length_bytes, losses)
 
     async def _modify_durably(

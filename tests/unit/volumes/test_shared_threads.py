@@ -3,10 +3,14 @@
 import asyncio
 import os
 import threading
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from storage_model.volume import VolumeError
+from target.runtime import worker_threads
 from target.runtime.worker_threads import THREADS_PER_DISK
 from target.volumes import file_volume
 from target.volumes.file_volume import FileVolume
@@ -57,3 +61,18 @@ async def test_slow_flushes_of_other_volumes_do_not_delay_a_write(
         await asyncio.gather(*flushes)
         for volume in (idle, *busy):
             volume.close_now()
+
+
+async def test_volume_recovers_from_a_lack_of_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker_threads, "_pools", {})
+    volume = FileVolume.open(tmp_path / "volume", SIZE_BYTES, create=True)
+    no_thread = partial(patch.object, threading.Thread, "start", side_effect=RuntimeError("can't start new thread"))
+    try:
+        with no_thread(), pytest.raises(VolumeError, match="can't start new thread"):
+            await volume.unmap(0, SIZE_BYTES)
+        assert not volume.is_writing
+        await volume.unmap(0, SIZE_BYTES)
+        with no_thread():  # the one thread that exists does all the work
+            await asyncio.gather(*(volume.unmap(0, SIZE_BYTES) for _ in range(10)))
+    finally:
+        volume.close_now()
