@@ -223,9 +223,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return await self._connect(protocol_factory, host, port)
 
     async def create_server(  # type: ignore[override]
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_: Any
+        self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, start_serving: bool = True, **_: Any
     ) -> Any:
-        return self._listen(protocol_factory, host, port)
+        server = self._listen(factory, host, port)
+        if start_serving:
+            await server.start_serving()
+        return server
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:  # type: ignore[override]
         """Call ``func`` at once, because a simulated process has no threads."""

@@ -79,10 +79,11 @@ class Listener:
         self.factory = factory
         self.name = name
         self.sockets = [_Socket(name)]
+        self.is_serving = False
         self._network = network
 
     async def start_serving(self) -> None:
-        """Do nothing, because the listener accepts connections from its creation."""
+        self.is_serving = True
 
     def close(self) -> None:
         self._network.listeners.pop(self.name, None)
@@ -260,7 +261,7 @@ class Network:
                 raise OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
             await asyncio.sleep(again)
         listener = self.listeners.get((host, port))
-        if there.refused or listener is None or not listener.process.alive:
+        if there.refused or listener is None or not (listener.is_serving and listener.process.alive):
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         return self._connected(process, listener, factory, there, back)
 
