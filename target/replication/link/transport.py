@@ -157,6 +157,7 @@ class LinkTransport:
         self.reached_address = ("", 0)
         """The address at which the connecting array has last completed a handshake with its peer."""
         self._bound_address: tuple[str, int] | None = None
+        self._is_started = False
         self._outdated: set[LinkConnection] = set()  # opened before the settings last changed
         self.on_connected = on_connected
         self.on_disconnected = on_disconnected
@@ -242,7 +243,7 @@ class LinkTransport:
     async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
         """Start listening on ``listen``, or connecting to each of ``peers`` in turn. Raises UserError."""
         await self.bind(listen)
-        self._peer_addresses = peers
+        self._peer_addresses, self._is_started = peers, True
         self._warn_if_unauthenticated()
         if self._server is not None:
             await start_accepting(self._server)
@@ -274,9 +275,12 @@ class LinkTransport:
         disable_loopback_pacing(self._server)
 
     async def listen(self, address: tuple[str, int]) -> None:
-        """Move the listener of a started link to ``address``. Raises UserError, and then does not listen at all."""
+        """Move the listener to ``address``. Raises UserError, and then does not listen at all.
+
+        Connections are accepted only after :meth:`start`, which a restarted array delays for the peer's takeover.
+        """
         await self.bind(address)
-        if self._server is not None:
+        if self._server is not None and self._is_started:
             await start_accepting(self._server)
 
     def reconfigure(self, peers: Sequence[tuple[str, int]], tls: LinkTls | None) -> None:

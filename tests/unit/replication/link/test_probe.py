@@ -1,12 +1,13 @@
 """New link settings: the connection stays up, the next one uses them, and both ends report a mismatch."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
 from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
-from tests.support.link_ends import End, certificates, two_ends
+from tests.support.link_ends import ENDS, End, certificates, two_ends
 
 
 async def until_reported(ends: tuple[End, End], text: str) -> None:
@@ -45,3 +46,14 @@ async def test_listener_moves_without_closing_the_connection() -> None:
         a.transport.reconfigure([new], None)
         await until_reported(ends, "")
         assert a.connection is connection
+
+
+async def test_reload_does_not_end_the_delay_before_the_link_starts() -> None:
+    """A restarted array stays unreachable for a moment, so that its peer can take over."""
+    end = End(ENDS[1])
+    try:
+        await end.transport.listen(("127.0.0.1", 0))
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection(*end.transport.listen_address)
+    finally:
+        await end.transport.stop()
