@@ -259,7 +259,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         # one; if only its header is received, that payload too goes into a buffer of its own without a copy.
         self._has_received, self._payload_buffer = True, self._link.payload_buffer()
         self._next_buffer = self._payload_buffer or (shared if filled is None else shared[:HEADER_LENGTH])
-        self._handle(iter(events))
+        self._handle(iter([*self._pending_events, *events]))  # some are left if a handler is blocked in disk I/O
         return len(events)
 
     def _resume_after_handoff(self) -> None:

@@ -7,6 +7,7 @@ import ssl
 import time
 from asyncio.trsock import TransportSocket
 from collections.abc import Iterable
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -414,3 +415,25 @@ async def test_tls_close_notify_ends_the_connection(tmp_path: Path) -> None:
         a.stream.write(sender.encrypt())
         await receiver.closed
         assert receiver.close_reason.startswith("TLS:")
+
+
+async def test_frames_do_not_overtake_those_behind_a_blocked_handler() -> None:
+    """The handler may have replaced ``on_handoff``, as a command does that an answer restarts."""
+    async with two_ends() as (_, b):
+        order = []
+
+        def receive(*numbers: int) -> None:
+            frames = (Frame(FrameType.WRITE, request=number).encode() for number in numbers)
+            data = b"".join(chain.from_iterable(frames))
+            b.connection.get_buffer(-1)[: len(data)] = data
+            b.connection.buffer_updated(len(data))
+
+        def write_now(frame: Frame) -> bool:
+            order.append(frame.request)
+            if frame.request == 1:
+                receive(3)  # the thread that has taken over the loop
+            return True
+
+        b.transport.write_now = write_now
+        receive(1, 2)
+        assert order == [1, 2, 3]
