@@ -8,8 +8,9 @@ def main() -> int:
     """Run ``pairvol-array`` and return its exit status."""
     gc.disable()  # imports create many objects and hardly any garbage, so collections would only delay the start
     from target.cli.array import main as run_array
+    from target.runtime.memory_tuning import tune_gc
 
-    gc.freeze()
+    tune_gc()
     gc.enable()
     return run_array()
 

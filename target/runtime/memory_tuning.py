@@ -40,7 +40,7 @@ def tune_malloc() -> None:
 
 
 def tune_gc() -> None:
-    """Exempt all existing objects from garbage collection and raise the thresholds. Call once, after startup."""
+    """Exempt all existing objects from garbage collection and raise the thresholds. Call before and after startup."""
     gc.freeze()
     gc.set_threshold(_GC_GEN0_THRESHOLD, 20, 100)
 
