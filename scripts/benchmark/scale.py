@@ -29,8 +29,10 @@ from storage_model.protocol.pair_status import HostService, PairStatus, VerifySt
 
 MIN_SIZE = 0.002
 """The smallest size at which every experiment has something to measure."""
-_RETURN_LIMIT_SECONDS = 90.0
+_RETURN_LIMIT_SECONDS = 120.0
 _VERIFY_LIMIT_SECONDS = 15.0
+_IDLE_SECONDS = 30.0
+"""The length of the idle sample. It must span the periodic health checks, which have a period of up to 20 s."""
 _BUSY_LOOPS = 4
 _VOLCHK_P_VOL_IN_PAIR = 23
 
@@ -101,7 +103,8 @@ async def volumes(setup: Setup) -> Figures:
     count = setup.count(1000)
     async with setup.sites([128 * MIB] * count) as sites:
         await sites.create_pairs()
-        idle_share, threads = await _idle_share(sites.a, 3 * setup.seconds), sites.a.count_threads()
+        idle_share = await _idle_share(sites.a, max(setup.seconds, _IDLE_SECONDS * setup.size))
+        threads = sites.a.count_threads()
         command = await _command_cpu_seconds(setup, sites.a, idle_share)
         figures = {
             f"{count:,} idle volumes: CPU load of one array": Figure(100 * idle_share, "% of a core"),
