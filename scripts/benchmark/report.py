@@ -78,7 +78,7 @@ class Report:
 
 
 PAGE_PARTS: dict[str, Callable[[Report], str]] = {
-    "bench-chart": lambda report: f"![{chart.describe(report.chart_groups())}]({CHART})\n",
+    "bench-chart": lambda report: f"![{chart.describe(report.chart_groups())}\n]({CHART})\n",
     "bench-versus-qemu": Report.qemu_table,
     "bench-scale": Report.scale_table,
     "bench-versus-tgt": lambda report: report.table(_VERSUS_TGT),
