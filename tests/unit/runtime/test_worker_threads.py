@@ -33,12 +33,18 @@ async def test_threads_start_on_demand_up_to_the_limit(workers):
     for _ in range(5):
         await workers.run(int)
     assert len(workers) == 1  # sequential calls need only one thread
-    gate = threading.Event()
-    waiting = [workers.run(gate.wait) for _ in range(5)]
-    begun = len(workers)
+    gate, started = threading.Event(), threading.Semaphore(0)
+
+    def wait_at_gate() -> bool:
+        started.release()
+        return gate.wait()
+
+    waiting = [workers.run(wait_at_gate) for _ in range(5)]
+    are_running = started.acquire(timeout=10) and started.acquire(timeout=10)
     gate.set()
-    assert begun == 2
+    assert are_running
     assert await asyncio.gather(*waiting) == [True] * 5
+    assert len(workers) == 2
 
 
 async def test_a_cancelled_wait_does_not_disturb_the_others(workers):
