@@ -173,7 +173,7 @@ def _refusal_hint(refused: PairRefused, status: PairStatus) -> str:
     """
     if refused.refusal is not Refusal.MIRRORING:
         return ""
-    return f"; if that host is down, run pairctl split {status.pair_name} so that another host can win"
+    return f"; if that host is down, run pairvol pair split {status.pair_name} so that another host can win"
 
 
 def _withdraw_failed_decision(lost: Decision, error: SessionError) -> Decision:

@@ -1,4 +1,4 @@
-"""CHAP command-line options, shared by ``pairctl`` and ``pairvol-shim``. [IO]"""
+"""CHAP command-line options, shared by the shim and the commands that log in to an array. [IO]"""
 
 import argparse
 
@@ -17,9 +17,16 @@ _OPTION_HELP = {
 }
 
 
-def add_chap_arguments(parser: argparse.ArgumentParser, default: str | None = None) -> None:
+def add_chap_arguments(parser: "argparse._ActionsContainer", *, is_brief: bool = False) -> None:
+    """Add the CHAP options. If ``is_brief``, the help lists only the two that most logins need."""
     for flag, (metavar, text) in _OPTION_HELP.items():
-        parser.add_argument(flag, metavar=metavar, help=text, default=default)
+        is_hidden = is_brief and flag not in ("--chap-user", "--chap-secret-file")
+        parser.add_argument(flag, metavar=metavar, help=argparse.SUPPRESS if is_hidden else text)
+
+
+def omit_chap_arguments(parser: argparse.ArgumentParser) -> None:
+    """Give the CHAP options their defaults, for a command that logs in without an account."""
+    parser.set_defaults(**{flag[2:].replace("-", "_"): None for flag in _OPTION_HELP})
 
 
 def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:

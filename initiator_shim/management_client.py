@@ -55,4 +55,4 @@ def _check(outcome: ScsiOutcome) -> None:
     if outcome.status == ScsiStatus.BUSY:
         raise UserError("the array is running too many commands", fix="try again later")
     if outcome.status != ScsiStatus.GOOD:
-        raise UserError("this target has no management commands", fix="check that it is a pairvol-array process")
+        raise UserError("this target has no management commands", fix="check that it is a pairvol serve process")

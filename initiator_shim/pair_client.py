@@ -31,10 +31,10 @@ _EXPLANATIONS: dict[int, str] = {
         "some of the group's volumes are hidden from this initiator by the array's access rules; add them to its rule"
     ),
     AscAscq.WRITE_PROTECTED: (
-        "the initiator's access rule is read-only; remove read_only from it, or run pairctl on the array's machine"
+        "the initiator's access rule is read-only; remove read_only from it, or run pairvol on the array's machine"
     ),
     AscAscq.LOGICAL_UNIT_NOT_SUPPORTED: (
-        "the LUN has no volume, or the initiator's access rule hides it; pairctl array lists the LUNs"
+        "the LUN has no volume, or the initiator's access rule hides it; pairvol status -v lists the LUNs"
     ),
     AscAscq.INVALID_COMMAND_OPERATION_CODE: _OTHER_VERSION,
     AscAscq.INVALID_FIELD_IN_CDB: _OTHER_VERSION,

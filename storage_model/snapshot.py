@@ -22,7 +22,7 @@ class SnapshotExported(UserError):
 
     def __init__(self, problem: str, scope: str, name: str, site: str | None = None) -> None:
         option = f" --site {site}" if site else ""
-        super().__init__(problem, fix=f"first run pairctl snapshot unexport {scope} {name}{option}")
+        super().__init__(problem, fix=f"first run pairvol snapshot unexport {scope} {name}{option}")
 
 
 class SnapshotKind(Enum):

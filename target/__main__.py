@@ -1,18 +1,15 @@
-"""The entry point of ``pairvol-array``, which imports the command without garbage collection. [IO]"""
+"""The entry point of ``pairvol``. [IO]"""
 
 import gc
 import sys
 
 
 def main() -> int:
-    """Run ``pairvol-array`` and return its exit status."""
+    """Run ``pairvol`` and return its exit status."""
     gc.disable()  # imports create many objects and hardly any garbage, so collections would only delay the start
-    from target.cli.array import main as run_array
-    from target.runtime.memory_tuning import tune_gc
+    from target.cli.main import main as run
 
-    tune_gc()
-    gc.enable()
-    return run_array()
+    return run()
 
 
 if __name__ == "__main__":

@@ -21,17 +21,17 @@ class Build:
     @classmethod
     def installed_in(cls, bin_directory: Path) -> Self:
         """Return the build with the commands in ``bin_directory``. Raises UserError."""
-        if not (bin_directory / "pairvol-array").exists():
-            raise UserError(f"--against {bin_directory}: no pairvol-array there; give a virtual environment's bin")
+        if not (bin_directory / "pairvol serve").exists():
+            raise UserError(f"--against {bin_directory}: no pairvol serve there; give a virtual environment's bin")
         return cls("other", bin_directory.absolute())
 
     @property
-    def pairctl(self) -> tuple[str, ...]:
-        return self._installed("pairctl") or (sys.executable, "-m", "initiator_shim.pairctl")
+    def cli(self) -> tuple[str, ...]:
+        return self._installed("pairvol") or (sys.executable, "-m", "target")
 
     def select(self, program: _ProgramT) -> _ProgramT:
         """Make an array or a shim run the code of this build, and return it."""
-        program.installed_command = self._installed("pairvol-shim" if isinstance(program, Shim) else "pairvol-array")
+        program.installed_command = self._installed("pairvol shim" if isinstance(program, Shim) else "pairvol serve")
         return program
 
     def _installed(self, command: str) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
 """The cost as work grows: many volumes, many sessions, and commands on large ranges.
 
-The experiments use only processes, pairctl, iSCSI, the logs and the kernel's counters, so they can measure any build.
+The experiments use only processes, pairvol, iSCSI, the logs and the kernel's counters, so they can measure any build.
 The pairs are stretched, with TLS and etcd as the witness, and each is its own consistency group.
 """
 
@@ -82,11 +82,11 @@ class Setup:
             async with run as sites:
                 yield sites
 
-    async def pairctl(self, array: MeasuredArray, *arguments: str, expected_status: int = 0) -> None:
-        """Run the build's pairctl. Raises ProcessFailed."""
-        completed = await run_to_end([*self.build.pairctl, "-a", str(array.state), *arguments], TIMEOUT_SECONDS)
+    async def cli(self, array: MeasuredArray, *arguments: str, expected_status: int = 0) -> None:
+        """Run the build's pairvol. Raises ProcessFailed."""
+        completed = await run_to_end([*self.build.cli, "-a", str(array.state), *arguments], TIMEOUT_SECONDS)
         if completed.status != expected_status:
-            raise ProcessFailed(f"pairctl {' '.join(arguments)}: exit status {completed.status}: {completed.error}")
+            raise ProcessFailed(f"pairvol {' '.join(arguments)}: exit status {completed.status}: {completed.error}")
 
 
 async def _time(operation: Awaitable[object]) -> float:
@@ -109,8 +109,8 @@ async def volumes(setup: Setup) -> Figures:
         figures = {
             f"{count:,} idle volumes: CPU load of one array": Figure(100 * idle_share, "% of a core"),
             f"{count:,} idle volumes: threads of one array": Figure(threads),
-            "`pairctl volchk` with one volume: CPU time of the array": Figure(1000 * alone, "ms"),
-            f"`pairctl volchk` with {count:,} volumes: CPU time of the array": Figure(1000 * command, "ms"),
+            "`pairvol cci pairvolchk` with one volume: CPU time of the array": Figure(1000 * alone, "ms"),
+            f"`pairvol cci pairvolchk` with {count:,} volumes: CPU time of the array": Figure(1000 * command, "ms"),
         }
         for loops, suffix in (0, ""), (_BUSY_LOOPS, f" beside {_BUSY_LOOPS} busy loops"):
             returned = await _kill_and_return(sites, loops)
@@ -134,7 +134,7 @@ async def _command_cpu_seconds(setup: Setup, array: MeasuredArray, idle_share: f
     samples = []
     for _ in range(5):
         before = array.cpu_seconds()
-        elapsed = await _time(setup.pairctl(array, "volchk", "v0", "-ss", expected_status=_VOLCHK_P_VOL_IN_PAIR))
+        elapsed = await _time(setup.cli(array, "volchk", "v0", "-ss", expected_status=_VOLCHK_P_VOL_IN_PAIR))
         samples.append(array.cpu_seconds() - before - idle_share * elapsed)
     return max(0, median(samples))
 
@@ -243,7 +243,7 @@ async def snapshot(setup: Setup) -> Figures:
     size = sum(spans.values())
     async with setup.sites([size]) as sites:
         await setup.programs.sweep(sites.a.url(0), size, is_write=True)
-        await setup.pairctl(sites.a, "snapshot", "create", "v0", "before")
+        await setup.cli(sites.a, "snapshot", "create", "v0", "before")
         for depth, span in spans.items():
             count = span // REGION_BYTES
             writes = f"-w --pattern=1 -s 4k -S {REGION_BYTES} -o {offset} -c {count} -d {depth}"

@@ -65,7 +65,7 @@ class MeasuredArray(SiteArray):
             await send_pair_control(session, lun, PairControlOut(action), b"", TIMEOUT_SECONDS)
 
     async def create_without_copy(self, luns: Iterable[int]) -> None:
-        """Create the pairs in one session, which is much faster than pairctl. Raises WaitTimeout or SessionError."""
+        """Create the pairs in one session, which is much faster than pairvol. Raises WaitTimeout or SessionError."""
         create = PairControlOut(PairOut.CREATE, PairOption.NO_COPY)
         with closing(await self.connect(OPERATOR)) as session:
 

@@ -25,7 +25,7 @@ class WebUi:
         self._addresses = {site: f"127.0.0.1:{free_port()}" for site in Site}
 
     def array_options(self, site: Site) -> tuple[str, ...]:
-        """Return the ``pairvol-array`` options that enable this site's web UI."""
+        """Return the ``pairvol serve`` options that enable this site's web UI."""
         return "--http", self._addresses[site], "--http-other", f"http://{self._addresses[site.other]}"
 
     @asynccontextmanager

@@ -39,7 +39,8 @@ class Program:
     exec the program, such as ``nsenter``. A change of ``module``, ``arguments`` or ``root`` applies to the next start.
     """
 
-    module: str
+    module = "target"
+    subcommand: str
     ready_seconds = READY_SECONDS
 
     def __init__(
@@ -58,7 +59,8 @@ class Program:
 
     async def start(self) -> Self:
         """Start or restart the program and wait for ``ready``. Raises ProcessFailed, leaving no process behind."""
-        command = [*self._wrapper, *(self.installed_command or (sys.executable, "-m", self.module)), *self.arguments]
+        program = self.installed_command or (sys.executable, "-m", self.module, self.subcommand)
+        command = [*self._wrapper, *program, *self.arguments]
         self._process = await ChildProcess.start(self.name, command, self.directory, self.root)
         try:
             self.urls = await self._process.until_ready(self.ready_seconds)
@@ -116,12 +118,12 @@ class Program:
 
 
 class Array(Program):
-    """``pairvol-array``."""
+    """``pairvol serve``."""
 
-    module = "target"
+    subcommand = "serve"
 
 
 class Shim(Program):
-    """``pairvol-shim``."""
+    """``pairvol shim``."""
 
-    module = "initiator_shim"
+    subcommand = "shim"

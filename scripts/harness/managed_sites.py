@@ -1,4 +1,4 @@
-"""Two named sites that are set up with ``pairvol init`` and ``pairvol join``, and managed with ``pairctl``."""
+"""Two named sites that are set up with ``pairvol init`` and ``pairvol join``, and managed with ``pairvol``."""
 
 import re
 import secrets
@@ -16,7 +16,7 @@ from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import JsonObject, ManagementRequest
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import PairStatus
 from target.management.setup import commands
 from target.management.setup.bundle import Bundle
@@ -59,16 +59,16 @@ class ManagedSite(Array):
         """Run ``pairvol init`` or ``pairvol join`` with this site's name, address, ports and directory."""
         ports = f"--iscsi-port={self.options.iscsi_port}", f"--link-port={self.options.link_port}"
         own = self.site, f"--address={self.options.host}", *ports, f"--state-dir={self.state}"
-        return await run_module("target.cli.pairvol", verb, *own, *arguments)
+        return await run_module("target", verb, *own, *arguments)
 
-    async def pairctl(self, *arguments: str) -> Completed:
-        """Run the ``pairctl`` program on this site's admin socket."""
-        return await run_module("initiator_shim.pairctl", "-a", str(self.state), *arguments)
+    async def cli(self, *arguments: str) -> Completed:
+        """Run the ``pairvol`` program on this site's admin socket."""
+        return await run_module("target", "-a", str(self.state), *arguments)
 
     async def admin_session(self) -> IscsiSession:
         """Log in on the admin socket. The session sees every LUN, so it can also act as a host. Raises SessionError."""
         path, isid = str(self.state / ADMIN_SOCKET), b"\x80" + secrets.token_bytes(5)
-        return await IscsiSession.connect(path, 0, None, PAIRCTL_INITIATOR_NAME, isid, TIMEOUT_SECONDS)
+        return await IscsiSession.connect(path, 0, None, ADMIN_INITIATOR_NAME, isid, TIMEOUT_SECONDS)
 
     async def manage(self, command: str, /, **arguments: Any) -> JsonObject:
         """Run a management command without starting a process. Raises UserError or SessionError."""
@@ -147,9 +147,9 @@ class ManagedSites:
         await self.berlin.until_linked()
         await self.paris.until_linked()
 
-    async def pairctl(self, site: str, *arguments: str) -> Completed:
-        """Run the ``pairctl`` program at ``site``."""
-        return await self[site].pairctl(*arguments)
+    async def cli(self, site: str, *arguments: str) -> Completed:
+        """Run the ``pairvol`` program at ``site``."""
+        return await self[site].cli(*arguments)
 
     def new_machine(self, site: str, host: str = "127.0.0.1") -> ManagedSite:
         """Make an empty machine with new ports the site ``site``, and return it. The old one is left as it is."""

@@ -1,6 +1,5 @@
 """The Hatch build hook that adds manual pages, shell completions and the documentation to the wheel."""
 
-import argparse
 import re
 import sys
 from collections.abc import Iterator
@@ -23,36 +22,27 @@ class WheelHook(BuildHookInterface):
         if version == "editable":  # the generated files would go stale as the checkout changes
             return
         root, shared = Path(self.root).resolve(), build_data["shared_data"]
-        for parser in _parsers(root):
-            for destination, text in self._texts(parser).items():
-                file = Path(self._made.name, Path(destination).name)
-                file.write_text(text, encoding="utf-8")
-                shared[str(file)] = f"share/{destination}"
+        for destination, text in self._generate(root):
+            file = Path(self._made.name, Path(destination).name)
+            file.write_text(text, encoding="utf-8")
+            shared[str(file)] = f"share/{destination}"
         for file in _linked(root / "README.md", set()):
             shared[str(file)] = f"share/doc/pairvol/{file.relative_to(root)}"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         self._made.cleanup()
 
-    def _texts(self, parser: argparse.ArgumentParser) -> dict[str, str]:
+    def _generate(self, root: Path) -> Iterator[tuple[str, str]]:
+        """Yield the path and the text of the manual page and of each completion."""
+        sys.path.insert(0, str(root))
+        from target.cli.arguments import argument_parser
+
+        parser = argument_parser()
+        yield "bash-completion/completions/pairvol", shtab.complete(parser, "bash")
+        yield "zsh/site-functions/_pairvol", shtab.complete(parser, "zsh")
         about = {"project_name": "pairvol", "version": self.metadata.version, "description": parser.description}
-        epilog, parser.epilog = str(parser.epilog), None  # the formatter would reflow its columns
-        notes = epilog.replace("-", r"\-")
-        return {
-            f"man/man1/{parser.prog}.1": f"{Manpage(parser, _data=about)}\n.SH NOTES\n.nf\n{notes}.fi\n",
-            f"bash-completion/completions/{parser.prog}": shtab.complete(parser, "bash"),
-            f"zsh/site-functions/_{parser.prog}": shtab.complete(parser, "zsh"),
-        }
-
-
-def _parsers(root: Path) -> list[argparse.ArgumentParser]:
-    sys.path.insert(0, str(root))
-    from initiator_shim.__main__ import argument_parser as shim
-    from initiator_shim.pairctl.arguments import argument_parser as pairctl
-    from target.cli.array import argument_parser as array
-    from target.cli.pairvol import argument_parser as setup
-
-    return [setup(), array(), shim(), pairctl()]
+        notes, parser.epilog = str(parser.epilog).replace("-", r"\-"), None  # the formatter would reflow its columns
+        yield "man/man1/pairvol.1", f"{Manpage(parser, _data=about)}\n.SH NOTES\n.nf\n{notes}.fi\n"
 
 
 def _linked(path: Path, seen: set[Path]) -> Iterator[Path]:

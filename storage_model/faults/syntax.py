@@ -13,7 +13,7 @@ from storage_model.faults import requests
 from storage_model.faults.fault import MAX_FAULTS, MAX_SECONDS, Effect, Fault, Match, Schedule, matches_host
 from storage_model.faults.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.options.address import format_address, split_address
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
@@ -172,8 +172,8 @@ def _parse_host(text: str) -> str:
         raise UserError(
             f"host={text} is not one iSCSI name or its end after a colon", fix="set one fault for each host"
         )
-    if matches_host(text, PAIRCTL_INITIATOR_NAME):
-        raise UserError(f"host={text} would never fire, because no fault matches pairctl")
+    if matches_host(text, ADMIN_INITIATOR_NAME):
+        raise UserError(f"host={text} would never fire, because no fault matches pairvol")
     return text
 
 

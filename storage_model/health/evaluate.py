@@ -1,4 +1,4 @@
-"""The health function, from which ``pairctl``, the web UI and the metrics take their verdicts."""
+"""The health function, from which ``pairvol``, the web UI and the metrics take their verdicts."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -19,8 +19,6 @@ from storage_model.health.site_findings import (
 from storage_model.health.snapshot_findings import check_dropped_image, check_snapshots
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
-from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
 
@@ -51,15 +49,15 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     return _add_headline(health)
 
 
-def select_pairs(health: Health, pairs: Iterable[str]) -> Health:
-    """Return ``health`` for only the volumes of ``pairs``, and for the sites as a whole."""
-    wanted = set(pairs)
-    volumes = tuple(volume for volume in health.volumes if volume.pair in wanted)
+def select_volumes(health: Health, selection: Iterable[str]) -> Health:
+    """Return ``health`` for only the volumes named in ``selection``, and for the sites as a whole."""
+    wanted = set(selection)
+    volumes = tuple(volume for volume in health.volumes if volume.name in wanted)
     names, findings = {volume.name for volume in volumes}, []
     hidden = _command_names(health.volumes) - _command_names(volumes)
     for finding in health.findings:
         if selected := tuple(name for name in finding.volumes if name in names):
-            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[2:4]))
+            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[3:5]))
             findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
         elif not finding.volumes:
             findings.append(finding)
@@ -178,19 +176,7 @@ def _summarize_volume(view: VolumeView) -> VolumeSummary:
 
 
 def _describe_state(view: VolumeView, status: PairStatus) -> str:
+    """Return the name of the state. The view knows of two conditions that the pair's own status may lack."""
     if view.volume.service is Service.OFFLINE:
         return "offline"
-    if status.role is PairRole.SMPL:
-        return "pair not created"
-    if view.is_split_brain:
-        return "split brain"
-    if status.state is PairState.PSUS:
-        return "armed" if view.is_armed else "split"
-    if status.state is PairState.PSUE:
-        return "suspended"
-    if not view.has(StatusFlag.LINK_UP):
-        return "disconnected"
-    if status.state is PairState.COPY:
-        return f"copying, {status.copy_percent}%" if status.is_progress_known else "copying"
-    protection = {Protection.NONE: "", Protection.PROTECTED: ", protected"}.get(status.protection, ", not protected")
-    return f"in sync{protection}"
+    return "split brain" if view.is_split_brain else status.state_name

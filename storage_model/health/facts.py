@@ -51,7 +51,7 @@ class DiskState(StrEnum):
 
 
 class VolumeVerb(StrEnum):
-    """The ``pairctl volume`` commands that hide a volume until they have finished."""
+    """The ``pairvol volume`` commands that hide a volume until they have finished."""
 
     ADD = "add"
     SET = "set"

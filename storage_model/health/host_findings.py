@@ -33,7 +33,7 @@ def _check_replica(
         name for name, (own, other) in luns_by_host.items() if volume.lun in own and other_volume.lun not in other
     ]
     for name in refused:
-        fix = Fix(f"After giving the host the same access rule at {other_site}, run there", "pairctl reload")
+        fix = Fix(f"After giving the host the same access rule at {other_site}, run there", "pairvol config reload")
         yield view.report(Kind.HOST_NOT_ADMITTED, f"only {site} admits {name}", risk, fix, site=other_site)
     for name in volume.single_site_hosts:
         if name not in refused:

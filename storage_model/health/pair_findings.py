@@ -11,7 +11,12 @@ from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.extents import Extents
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
-from storage_model.protocol.pair_json import INCONSISTENT_SIDES, advise_resync, sides_needing_force
+from storage_model.protocol.pair_json import (
+    INCONSISTENT_SIDES,
+    advise_resync,
+    format_resync_command,
+    sides_needing_force,
+)
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _MAX_SHOWN_EXTENTS = 8
@@ -57,7 +62,7 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
         sizes = volume.size_bytes, volume.peer_size_bytes or 0
         text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
         condition = f"To complete the growth, once {view.site if sizes[0] < sizes[1] else view.peer} has the space"
-        fix = Fix(condition, f"pairctl volume grow {volume.name} {format_exact_size(max(sizes))}")
+        fix = Fix(condition, f"pairvol volume grow {volume.name} {format_exact_size(max(sizes))}")
         detail = volume.mismatch and "replication waits for that (see volumes.md#grow-a-volume)"
         yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", detail, fix)
     elif volume.mismatch:
@@ -68,30 +73,32 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
 def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
     if verb := view.volume.unfinished_command or (view.remote and view.remote.unfinished_command):
         name = view.volume.name
-        fixes = [Fix("If that lasts, repeat it, or run", f"pairctl volume remove {name}")]
+        fixes = [Fix("If that lasts, repeat it, or run", f"pairvol volume remove {name}")]
         if verb is VolumeVerb.SET:  # the volume is in use, and has lost its mode and its group with its pair
-            modes = ("active/active", "stretched"), ("active/passive", "replicated")
-            fixes = [Fix(f"To make it {text}", f"pairctl volume set {name} --{mode}") for text, mode in modes]
-        yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairctl volume {verb} has not finished", "", *fixes)
+            modes = ("active/active", "active-active"), ("active/passive", "active-passive")
+            fixes = [Fix(f"To make it {text}", f"pairvol volume set {name} --{mode}") for text, mode in modes]
+        yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairvol volume {verb} has not finished", "", *fixes)
 
 
 def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     if view.has(StatusFlag.ROLLED_BACK):
         text = f"{view.site} has no record of the pair, but it was created before"
-        fix = Fix(f"For the command that rebuilds it, run at {view.peer}", "pairctl health")
+        fix = Fix(f"For the command that rebuilds it, run at {view.peer}", "pairvol health")
         if view.has(StatusFlag.LINK_UP):
-            fix = Fix(f"If the pair was deleted at {view.peer}, run there", f"pairctl create {status.selector}")
+            fix = Fix(
+                f"If the pair was deleted at {view.peer}, run there", f"pairvol cci paircreate {status.cci_selector}"
+            )
         yield view.report(Kind.ROLLED_BACK, text, "", fix, site=view.site)
         return
     text = "not replicated: the pair has not been created"
     if view.has(StatusFlag.LINK_UP) and not view.volume.mismatch:
-        fix = Fix("At the site that has the data", f"pairctl create {status.selector}")
+        fix = Fix("At the site that has the data", f"pairvol cci paircreate {status.cci_selector}")
         has_failed_here = view.volume.disk is DiskState.FAILED
         if view.remote is not None and has_failed_here != (view.remote.disk is DiskState.FAILED):
             failed, source = (view.site, view.peer) if has_failed_here else (view.peer, view.site)
             condition = f"To keep the data of {source}, and lose all writes that only {failed} has, run at {source}"
-            fix = Fix(condition, f"pairctl create {status.selector} --overwrite")
-        yield view.report(Kind.NOT_CREATED, text, "if pairctl volume add was interrupted, repeat it", fix)
+            fix = Fix(condition, f"pairvol cci paircreate {status.cci_selector} --overwrite")
+        yield view.report(Kind.NOT_CREATED, text, "if pairvol volume add was interrupted, repeat it", fix)
     else:
         yield view.report(Kind.NOT_CREATED, text)
 
@@ -100,6 +107,11 @@ def _site_of(view: VolumeView, side: str) -> str:
     """Return the site that has the P-VOL (``p``) or the S-VOL (``s``)."""
     assert view.status is not None
     return view.site if (view.status.role is PairRole.P_VOL) == (side == "p") else view.peer
+
+
+def _argument_of(view: VolumeView, side: str) -> str:
+    """Return the word by which a command names the site of ``side``."""
+    return view.local.argument if _site_of(view, side) == view.site else view.link.peer_argument
 
 
 def _command_name(status: PairStatus) -> str:
@@ -117,9 +129,9 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> t
     return tuple(
         Fix(
             f"{condition}{', to' if condition else 'To'} keep the data of {_site_of(view, side)}",
-            f"pairctl resync {_command_name(status)} {options}",
+            format_resync_command(_command_name(status), _argument_of(view, side), is_incomplete=is_incomplete),
         )
-        for side, options in advise_resync(status).items()
+        for side, is_incomplete in advise_resync(status).items()
         if source in ("", _site_of(view, side))
     )
 
@@ -128,14 +140,16 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
     """Yield a finding for a split brain. A disconnected array cannot tell whether its peer was promoted too."""
     if not view.is_split_brain:
         return
-    fixes, name = suggest_resync(view), status.selector
+    fixes, name = suggest_resync(view), status.cci_selector
     if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
         cause = "If both sites have taken over"
         if view.have_both_taken_over:
             is_blocked = view.link.pairs_only_here or view.link.pairs_only_at_peer  # the new pair could not connect
             cause = "Once both sites have the same pairs" if is_blocked else "Because both sites have taken over"
         condition = f"{cause}, stop the hosts, which lose their reservations, and run at the site whose data you keep"
-        fixes += (Fix(condition, f"pairctl delete {name} --force && pairctl create {name} --overwrite"),)
+        fixes += (
+            Fix(condition, f"pairvol cci pairsplit -S {name} --force && pairvol cci paircreate {name} --overwrite"),
+        )
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
         detail += ", and a new WWID can make the hosts at both sites rescan"
@@ -188,8 +202,8 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         if not view.is_armed:
             loss = f" and discard all writes at {_site_of(view, 's')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
-            command = f"pairctl resync {_command_name(status)}{loss and ' --force'}"
-            fix = Fix(f"To resume{loss}, at {_site_of(view, 'p')}", command)
+            command = f"pairvol pair resync {_command_name(status)}{loss and ' --force'}"
+            fix = Fix(f"To resume{loss}", command)
             yield view.report(Kind.SPLIT, "split: writes are not replicated", "", fix)
     elif inconsistent:
         text = f"inconsistent: the copy to {inconsistent[0]} was interrupted"
@@ -215,14 +229,14 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.UNREADABLE, text, detail)
     if status.mismatches:
         text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
-        split = f"pairctl split {_command_name(status)} && " if view.is_replicating else ""
+        split = f"pairvol pair split {_command_name(status)} && " if view.is_replicating else ""
         fixes = (Fix(fix.condition, split + fix.command) for fix in suggest_resync(view))
         yield view.report(Kind.MISMATCH, text, "", *fixes)
 
 
 def _format_extents(extents: Extents) -> str:
     shown = ", ".join(f"{end - start} bytes at offset {start}" for start, end in extents[:_MAX_SHOWN_EXTENTS])
-    return shown + (", and more (see pairctl status --json)" if len(extents) > _MAX_SHOWN_EXTENTS else "")
+    return shown + (", and more (see pairvol cci pairdisplay --json)" if len(extents) > _MAX_SHOWN_EXTENTS else "")
 
 
 def _check_only_replica(view: VolumeView, status: PairStatus) -> Iterator[Finding]:

@@ -24,7 +24,7 @@ class Level(StrEnum):
 
     @property
     def number(self) -> int:
-        """0, 1 or 2: the exit status of ``pairctl health``, and the value of the metric."""
+        """0, 1 or 2: the exit status of ``pairvol health``, and the value of the metric."""
         return list(Level).index(self)
 
     @property
@@ -177,7 +177,7 @@ class Health(Message, frozen=True):
         return tuple(f"{each.subject}: {each.describe()}" for each in self.findings if each.kind in _CAUSES)
 
     def as_json(self) -> dict[str, Any]:
-        """Return the object that ``pairctl health --json`` prints: the fields, and ``headline``."""
+        """Return the object that ``pairvol health --json`` prints: the fields, and ``headline``."""
         return {"headline": self.format_headline(), **super().as_json()}
 
 

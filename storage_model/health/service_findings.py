@@ -49,8 +49,8 @@ def _is_peer_missing(view: VolumeView) -> bool:
 def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
     kind, detail = Kind.NOT_SERVED, volume.cause
     if volume.service is Service.OFFLINE:
-        kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairctl reload"),)
-        accept = f"pairctl volume accept {volume.name} --force"
+        kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairvol config reload"),)
+        accept = f"pairvol volume accept {volume.name} --force"
         if volume.cause_kind is CauseKind.SIDE_FILES:
             fixes += (Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept),)
         elif volume.pair and volume.cause_kind is not CauseKind.GROUP:
@@ -67,7 +67,7 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
 
 def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
     if not (command := volume.restore_command):
-        yield Fix("To see the state of the snapshot", "pairctl snapshot list")
+        yield Fix("To see the state of the snapshot", "pairvol snapshot list")
         return
     if volume.can_continue_restore:
         yield Fix(f"To wait for it or, after fixing an error, to continue it, at {site}", command)
@@ -99,7 +99,7 @@ def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
         return ()
     if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
         return ()  # a takeover is not needed, or would be wrong
-    command = f"pairctl takeover {status.group_name or status.pair_name} --force"
+    command = f"pairvol pair takeover {status.group_name or status.pair_name} --force"
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
     image = None if status.image is None else status.image.state
     if image is ImageState.RESTORABLE:
@@ -114,7 +114,7 @@ def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
 def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     """Return the command that rebuilds the replica at ``site`` on a new disk."""
     argument = view.local.argument if site == view.site else view.link.peer_argument
-    command = f"pairctl volume replace {view.volume.name} --site {argument}"
+    command = f"pairvol volume move {view.volume.name} --site {argument}"
     volume, other, is_other_stale = view.remote, view.site, view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
     if site == view.site:
         volume, other = view.volume, view.peer

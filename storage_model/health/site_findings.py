@@ -22,8 +22,8 @@ STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
 CERTIFICATE_WARNING_DAYS = 30
 _SECONDS_PER_DAY = 86400
 _SERVING = (Service.READ_WRITE, Service.READ_ONLY)
-_REKEY = Fix("If pairvol has generated the certificate", "pairctl link rekey")
-_RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairctl reload")
+_REKEY = Fix("If pairvol has generated the certificate", "pairvol site rekey link")
+_RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairvol config reload")
 
 
 def check_site(site: SiteFacts) -> Iterator[Finding]:
@@ -115,7 +115,7 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
     detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
     detail += link.down_reason and f" ({link.down_reason})"
-    replace_site = Fix(f"If {peer} is lost for good", f"pairctl site replace {link.peer_argument}")
+    replace_site = Fix(f"If {peer} is lost for good", f"pairvol site replace {link.peer_argument}")
     fixes = (replace_site,) if is_serving else ()
     yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
 
@@ -128,13 +128,16 @@ def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Fin
     unknown, refused = greeting.unknown_fingerprint, greeting.refused_fingerprint
     if unknown and (greeting.is_outdated or not refused):
         text = "is running, but its certificate is unknown here"
-        fix = Fix(f"If pairctl grant list at {peer} shows this fingerprint", f"pairctl link trust {unknown}")
+        fix = Fix(
+            f"If pairvol site list --credentials at {peer} shows this fingerprint",
+            f"pairvol site set --trust {unknown}",
+        )
     elif refused:
         text = f"is running, but does not accept the certificate of {local.name}"
-        fix = Fix(f"At {peer}", f"pairctl link trust {refused}")
+        fix = Fix(f"At {peer}", f"pairvol site set --trust {refused}")
     else:
         text = f"is running, but no longer shares its pairs with this state of {local.name}"
-        fix = Fix(f"Stop this array. To rebuild it, at {peer}", f"pairctl site replace {local.argument}")
+        fix = Fix(f"Stop this array. To rebuild it, at {peer}", f"pairvol site replace {local.argument}")
     detail = f"the state of {local.name} is outdated, as after the restore of a backup" if greeting.is_outdated else ""
     return Finding(Kind.LINK_REFUSED, peer, text, detail, site=peer, fixes=(fix,))
 
@@ -147,7 +150,7 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             found.setdefault((kind, text, detail), {})[site.name] = since
     link = sites[0].link
     order = f", after {link.peer_name} has returned or been replaced" if link is not None and not link.is_up else ""
-    replace_witness = Fix(f"If the witness is lost for good{order}", "pairctl witness set URL")
+    replace_witness = Fix(f"If the witness is lost for good{order}", "pairvol witness set URL")
     for (kind, text, detail), times in found.items():
         only_at = next(iter(times)) if len(times) < len(sites) else ""
         yield Finding(

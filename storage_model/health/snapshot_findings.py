@@ -7,6 +7,7 @@ from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
+from storage_model.protocol.pair_json import format_resync_command
 from storage_model.protocol.pair_status import ImageState, StatusFlag
 
 
@@ -43,7 +44,7 @@ def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) ->
 
 def _format_command(verb: str, site: SiteFacts, snapshot: SnapshotFacts) -> str:
     """Return a command that works at either site. The other site may have a snapshot of the same name."""
-    return f"pairctl snapshot {verb} {snapshot.scope} {snapshot.name} --site {site.argument}"
+    return f"pairvol snapshot {verb} {snapshot.scope} {snapshot.name} --site {site.argument}"
 
 
 def check_resync_image(view: VolumeView) -> Iterator[Finding]:
@@ -63,9 +64,14 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
     elif image.state.has_restore_failed:
         fixes = []
         if view.has(StatusFlag.LINK_UP):
-            fixes.append(Fix(f"To keep the data of {view.peer}", f"pairctl resync {name} --good s --force"))
+            fixes.append(
+                Fix(
+                    f"To keep the data of {view.peer}",
+                    format_resync_command(name, view.link.peer_argument, is_incomplete=True),
+                )
+            )
         elif image.state is ImageState.RESTORE_FAILED:
-            fixes.append(Fix("After fixing the cause", f"pairctl takeover {name} --force"))
+            fixes.append(Fix("After fixing the cause", f"pairvol pair takeover {name} --force"))
         text = f"{site} cannot restore its resync image"
         yield view.report(Kind.IMAGE_RESTORE_FAILED, text, image.problem, *fixes, site=site, level=Level.NO_SERVICE)
 
@@ -76,7 +82,7 @@ def check_dropped_image(view: VolumeView) -> Iterator[Finding]:
         return
     image = view.status.image  # it shows a loss before the pair record does
     local = image.problem if image is not None and image.state is ImageState.DROPPED else view.volume.image_problem
-    fixes = [Fix("To follow the resync", "pairctl watch")] if view.is_replicating else []
+    fixes = [Fix("To follow the resync", "pairvol status --watch")] if view.is_replicating else []
     for site, problem in ((view.site, local), (view.peer, "" if view.remote is None else view.remote.image_problem)):
         if problem:
             detail = f"{problem}; {site} has no consistent copy until the resync has finished"

@@ -29,6 +29,11 @@ class Mode(StrEnum):
     STRETCHED = "stretched"
     """Active/active."""
 
+    @property
+    def option(self) -> str:
+        """The option of ``volume add`` and ``volume set`` that selects the mode."""
+        return {Mode.LOCAL: "--local", Mode.REPLICATED: "--active-passive", Mode.STRETCHED: "--active-active"}[self]
+
 
 class VolumeSettings(Stored, frozen=True):
     """The settings that both replicas of a volume have. Sizes are in bytes; ``group`` is "" for a local volume."""
@@ -46,7 +51,7 @@ class VolumeSettings(Stored, frozen=True):
     def format_set_command(self, name: str) -> str:
         """Return the command line that replicates the local volume ``name`` with these settings."""
         fence = f" --fence {self.fence}" if self.mode is Mode.REPLICATED else ""
-        return f"pairctl volume set {name} --{self.mode} --group {self.group}{fence}"
+        return f"pairvol volume set {name} {self.mode.option} --group {self.group}{fence}"
 
 
 class Creation(Stored, frozen=True):

@@ -10,7 +10,7 @@ the fact's change, that fact has been deleted. This gives three guarantees:
 
 1. If one version includes all changes of the other, the merge is that version.
 2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the later,
-   or the larger size. The array that merges them notes the other value in the catalog, for ``pairctl health``.
+   or the larger size. The array that merges them notes the other value in the catalog, for ``pairvol health``.
 3. A merge never revives a removed host or mapping, or a replaced secret.
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.

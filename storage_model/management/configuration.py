@@ -1,4 +1,4 @@
-"""The declarations of ``reload``, ``config show``, ``profile``, ``portal set`` and ``health``."""
+"""The declarations of ``reload``, ``config show``, ``profile``, ``site set --portal`` and ``health``."""
 
 from storage_model.formats import Message
 from storage_model.health.report import Health
@@ -23,7 +23,7 @@ class ProfileEntry(Message, frozen=True):
 
 
 class Profile(Message, frozen=True):
-    """A profile of ``pairctl``, with this array first."""
+    """A profile of ``pairvol``, with this array first."""
 
     arrays: tuple[ProfileEntry, ...]
 
@@ -33,6 +33,8 @@ class PortalSetRequest(Request, frozen=True):
 
     addresses: tuple[str, ...]
     tag: int | None = None
+    site: str | None = None
+    """The site that the operator means, which must be the one that runs the command."""
 
 
 class PortalSetResult(Message, frozen=True):
@@ -44,8 +46,8 @@ class PortalSetResult(Message, frozen=True):
     removed: tuple[str, ...]
 
 
-RELOAD = CommandSpec("reload", Request, ReloadResult)
+RELOAD = CommandSpec("config reload", Request, ReloadResult)
 CONFIG_SHOW = CommandSpec("config show", Request, JsonObject, is_read_only=True)
-PROFILE = CommandSpec("profile", Request, Profile, is_read_only=True, local_only=True)
+PROFILE = CommandSpec("config profile", Request, Profile, is_read_only=True, local_only=True)
 HEALTH = CommandSpec("health", Request, Health, is_read_only=True)
-PORTAL_SET = CommandSpec("portal set", PortalSetRequest, PortalSetResult)
+PORTAL_SET = CommandSpec("site set --portal", PortalSetRequest, PortalSetResult)

@@ -13,7 +13,7 @@ _MAX_TIME = 1 << 35  # in the year 3058; later times cannot be formatted everywh
 
 
 class Event(Message, frozen=True):
-    """One event. The fields are the keys of ``pairctl events --json``."""
+    """One event. The fields are the keys of ``pairvol events --json``."""
 
     id: str
     time: Annotated[float, Meta(ge=0, lt=_MAX_TIME)]

@@ -1,4 +1,4 @@
-"""The declarations of ``grant list``, ``grant rotate`` and ``grant revoke``."""
+"""The declarations of ``site list --credentials``, ``site rekey`` and ``site revoke``."""
 
 from enum import StrEnum
 from typing import Literal
@@ -56,7 +56,7 @@ class GrantRotateResult(Message, frozen=True):
 
 
 class GrantRevokeRequest(Request, frozen=True):
-    """The name of a token, as ``grant list`` shows it."""
+    """The name of a token, as ``site list --credentials`` shows it."""
 
     name: str
 
@@ -68,6 +68,6 @@ class GrantRevokeResult(Message, frozen=True):
     site: str
 
 
-GRANT_LIST = CommandSpec("grant list", Request, GrantListResult, is_read_only=True)
-GRANT_ROTATE = CommandSpec("grant rotate", GrantRotateRequest, GrantRotateResult, local_only=True)
-GRANT_REVOKE = CommandSpec("grant revoke", GrantRevokeRequest, GrantRevokeResult)
+GRANT_LIST = CommandSpec("site list --credentials", Request, GrantListResult, is_read_only=True)
+GRANT_ROTATE = CommandSpec("site rekey", GrantRotateRequest, GrantRotateResult, local_only=True)
+GRANT_REVOKE = CommandSpec("site revoke", GrantRevokeRequest, GrantRevokeResult)

@@ -21,6 +21,8 @@ class HostAddRequest(Request, frozen=True):
     chap_account: Account | None = None
     """An account that the host already has, instead of a generated one."""
     mutual_account: Account | None = None
+    must_exist: bool = False
+    """True for ``host set``, so that a misspelt name does not add a host."""
 
 
 class Portal(Message, frozen=True):

@@ -1,13 +1,13 @@
-"""The declarations of ``link move``, ``link reconnect``, ``link rekey`` and ``link trust``."""
+"""The declarations of ``site set --link-address``, ``site reconnect``, ``site rekey link`` and ``site set --trust``."""
 
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
 
 
 class LinkMoveRequest(Request, frozen=True):
-    """The new link address, ``ADDRESS[:PORT]``, of the site that has this ``name`` or serial number."""
+    """The new link address, ``ADDRESS[:PORT]``, of the site ``name``, or of the one that runs the command."""
 
-    name: str
+    name: str | None
     address: str
 
 
@@ -33,7 +33,7 @@ class LinkRekeyResult(Message, frozen=True):
 
 
 class LinkTrustRequest(Request, frozen=True):
-    """The fingerprint of the peer's certificate, as ``grant list`` shows it there."""
+    """The fingerprint of the peer's certificate, as ``site list --credentials`` shows it there."""
 
     fingerprint: str
 
@@ -45,7 +45,7 @@ class LinkTrustResult(Message, frozen=True):
     next_command: str | None
 
 
-LINK_MOVE = CommandSpec("link move", LinkMoveRequest, LinkMoveResult)
-LINK_RECONNECT = CommandSpec("link reconnect", Request, LinkReconnectResult)
-LINK_REKEY = CommandSpec("link rekey", Request, LinkRekeyResult)
-LINK_TRUST = CommandSpec("link trust", LinkTrustRequest, LinkTrustResult)
+LINK_MOVE = CommandSpec("site set --link-address", LinkMoveRequest, LinkMoveResult)
+LINK_RECONNECT = CommandSpec("site reconnect", Request, LinkReconnectResult)
+LINK_REKEY = CommandSpec("site rekey link", Request, LinkRekeyResult)
+LINK_TRUST = CommandSpec("site set --trust", LinkTrustRequest, LinkTrustResult)

@@ -35,4 +35,22 @@ class SiteRemoveResult(Message, frozen=True):
 
 
 SITE_REMOVE = CommandSpec("site remove", SiteRequest, SiteRemoveResult, local_only=True)
+
+
+class ListedSite(Message, frozen=True):
+    """The addresses of one site. ``target`` and ``portals`` are empty if it is not connected."""
+
+    name: str
+    link_address: str = ""
+    target: str = ""
+    portals: tuple[str, ...] = ()
+
+
+class SiteListResult(Message, frozen=True):
+    """The sites, with the one that answers first."""
+
+    sites: tuple[ListedSite, ...]
+
+
+SITE_LIST = CommandSpec("site list", Request, SiteListResult, is_read_only=True)
 SITE_REPLACE = CommandSpec("site replace", SiteRequest, SiteReplaceResult, local_only=True)

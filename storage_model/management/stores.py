@@ -1,4 +1,4 @@
-"""The declarations of ``volume replace`` and ``volume accept``, which change the backing store of a volume."""
+"""The declarations of ``volume move`` and ``volume accept``, which change the backing store of a volume."""
 
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
@@ -41,5 +41,5 @@ class AcceptResult(Message, frozen=True):
     problem: str
 
 
-VOLUME_REPLACE = CommandSpec("volume replace", ReplaceRequest, ReplaceResult)
+VOLUME_REPLACE = CommandSpec("volume move", ReplaceRequest, ReplaceResult)
 VOLUME_ACCEPT = CommandSpec("volume accept", AcceptRequest, AcceptResult)

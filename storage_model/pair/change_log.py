@@ -41,8 +41,8 @@ def describe_lost_record(evidence: str, peer_name: str) -> str:
     """Return the message for a volume that is not served because its array has no record of an existing pair."""
     return (
         f"this array has no record of the pair, but {evidence}; the volume rejects host I/O until it is rebuilt."
-        f" After pairctl site replace, that starts by itself. Otherwise, at {peer_name}, run the resync command"
-        " that pairctl status shows there; WWIDs and reservations stay. If the pair was deleted there, run pairctl"
+        f" After pairvol site replace, that starts by itself. Otherwise, at {peer_name}, run the resync command"
+        " that pairvol status shows there; WWIDs and reservations stay. If the pair was deleted there, run pairvol"
         " create instead"
     )
 

@@ -37,6 +37,11 @@ class PairState(IntEnum):
     PSUE = 4
     """Suspended by an error, such as a link loss or a disk failure."""
 
+    @property
+    def label(self) -> str:
+        """The name of the state outside ``pairvol cci``."""
+        return ("pair not created", "copying", "in sync", "split", "suspended")[self]
+
 
 class FenceLevel(IntEnum):
     """The result of a write to the P-VOL that a fault prevents from being mirrored."""

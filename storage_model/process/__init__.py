@@ -1,1 +1,1 @@
-"""Process-level infrastructure shared by the array, the shim and pairctl. [IO]"""
+"""Process-level infrastructure shared by the array, the shim and pairvol. [IO]"""

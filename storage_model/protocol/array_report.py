@@ -50,7 +50,7 @@ class SessionReport(Message, frozen=True):
 class ArrayReport(Message, frozen=True):
     """An array's identity, volumes and sessions. ``since`` (start time) and ``now`` are in Unix seconds.
 
-    The fields are the keys of ``pairctl array --json``.
+    The fields are the keys of ``pairvol status -v --json``.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""Wire format of the management commands, such as ``pairctl volume add``.
+"""Wire format of the management commands, such as ``pairvol volume add``.
 
 They are addressed to a vendor-specific well-known logical unit, so they work on an array without volumes. The CDBs are
 those of ``pair_cdb`` with service action 1Fh, and their data is one UTF-8 JSON object:

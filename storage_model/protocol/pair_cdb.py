@@ -34,8 +34,8 @@ from storage_model.volume import Buffer
 
 PAIR_CONTROL_IN = 0xC0
 PAIR_CONTROL_OUT = 0xC1
-PAIRCTL_INITIATOR_NAME = "iqn.2026-11.org.pairvol:pairctl"
-"""The initiator name of ``pairctl``."""
+ADMIN_INITIATOR_NAME = "iqn.2026-11.org.pairvol:admin"
+"""The initiator name of ``pairvol``."""
 SHIM_INITIATOR_NAME = "iqn.2026-11.org.pairvol:{}.pairvol-shim"
 """The initiator name of a shim's control session, as a format string for the shim's name."""
 

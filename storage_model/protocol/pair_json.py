@@ -1,4 +1,4 @@
-"""JSON form of a replica's status, used by ``pairctl --json`` and the web UI."""
+"""JSON form of a replica's status, used by ``pairvol --json`` and the web UI."""
 
 from typing import Final
 
@@ -111,17 +111,21 @@ def seconds_left(status: PairStatus) -> int | None:
 _STALE_SURVIVOR_FLAGS = (StatusFlag.STALE | StatusFlag.PEER_ROLLED_BACK, StatusFlag.PEER_STALE | StatusFlag.ROLLED_BACK)
 
 
-def advise_resync(status: PairStatus) -> dict[str, str]:
-    """Return the options of ``pairctl resync`` for each reasonable source: ``p`` (P-VOL), ``s`` (S-VOL), or both.
+def advise_resync(status: PairStatus) -> dict[str, bool]:
+    """Return the reasonable sources, ``p`` (P-VOL), ``s`` (S-VOL) or both, each with whether it needs --incomplete.
 
-    They include --force only if the array accepts neither source without it. Then a complete replica is preferred.
+    They need it only if the array accepts neither source without it. Then a complete replica is preferred.
     A stale replica needs it too if it is to overwrite one that was rolled back, which may be an empty replacement.
     """
     if accepted := [side for side in OTHER_SIDE if side not in sides_needing_force(status)]:
-        force = " --force" if any(flags in status.flags for flags in _STALE_SURVIVOR_FLAGS) else ""
-        return {side: f"--good {side}{force}" for side in accepted}
+        return dict.fromkeys(accepted, any(flags in status.flags for flags in _STALE_SURVIVOR_FLAGS))
     complete = [side for flag, side in INCONSISTENT_SIDES.items() if not flag & status.flags]
-    return {side: f"--good {side} --force" for side in complete or OTHER_SIDE}
+    return dict.fromkeys(complete or OTHER_SIDE, True)
+
+
+def format_resync_command(name: str, source: str, *, is_incomplete: bool = False) -> str:
+    """Return the command that resyncs ``name`` from the site ``source``, and discards the other site's writes."""
+    return f"pairvol pair resync {name} --from {source}{' --incomplete' if is_incomplete else ''} --force"
 
 
 def good_side(status: PairStatus) -> str:

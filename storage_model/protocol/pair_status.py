@@ -235,8 +235,30 @@ class PairStatus:
 
     @property
     def selector(self) -> str:
-        """The arguments of ``pairctl`` that select this pair, and not a group that is named after it."""
+        """The arguments of ``pairvol pair`` that select this pair, and not a group that is named after it."""
+        return f"{self.pair_name} --single" if self.is_name_shared else self.pair_name
+
+    @property
+    def cci_selector(self) -> str:
+        """Like :attr:`selector`, for ``pairvol cci``."""
         return f"-d {self.pair_name}" if self.is_name_shared else self.pair_name
+
+    @property
+    def state_name(self) -> str:
+        """The state of replication as commands, the web UI and the documentation name it, outside ``pairvol cci``."""
+        if self.host_service is HostService.OFFLINE:
+            return "offline"
+        if StatusFlag.SPLIT_BRAIN in self.flags:
+            return "split brain"
+        if self.state is PairState.PSUS and StatusFlag.QUORUM in self.flags and not self.is_stretched:
+            return "armed"
+        if self.state in (PairState.COPY, PairState.PAIR) and StatusFlag.LINK_UP not in self.flags:
+            return "disconnected"
+        if self.state is PairState.COPY and self.is_progress_known:
+            return f"{self.state.label}, {self.copy_percent}%"
+        if self.state is PairState.PAIR and self.protection is not Protection.NONE:
+            return f"{self.state.label}, {'' if self.protection is Protection.PROTECTED else 'not '}protected"
+        return self.state.label
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""

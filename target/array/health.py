@@ -38,7 +38,7 @@ from storage_model.health.report import Health, Kind
 from storage_model.nexus import normalise_name
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME, is_shim_name
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.offline_volumes import OfflineCause
@@ -401,7 +401,7 @@ class HealthMonitor:
             unfinished_command=None if config.pending is None or has_catalog_problem else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
-            restore_command="" if restore is None else f"pairctl snapshot restore {restore.scope} {restore.name}",
+            restore_command="" if restore is None else f"pairvol snapshot restore {restore.scope} {restore.name}",
             can_continue_restore=restore is None or not restore.is_restore_failed,
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
         )
@@ -414,7 +414,7 @@ class HealthMonitor:
         is_forwarding = volume.control.replica.role is PairRole.S_VOL and facts.service is Service.READ_WRITE
         if is_forwarding and at_peer is not None and at_peer.cause_kind is CauseKind.RESTORE:
             facts = replace(facts, service=Service.REFUSED, cause=f"{at_peer.cause} at the other site")
-        hosts = set(self._list_initiators(facts.lun)) - {PAIRCTL_INITIATOR_NAME}
+        hosts = set(self._list_initiators(facts.lun)) - {ADMIN_INITIATOR_NAME}
         if not hosts:
             return facts
         is_in_sync = volume.control.replica.state is PairState.PAIR

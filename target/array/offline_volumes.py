@@ -32,7 +32,7 @@ DOUBTS: dict[type[Exception], CauseKind] = {
     ForeignFileOfOtherSize: CauseKind.OTHER,
     SnapshotsUnavailable: CauseKind.SIDE_FILES,
 }
-"""The errors that an operator can overrule with ``pairctl volume accept``, for which the array must be running."""
+"""The errors that an operator can overrule with ``pairvol volume accept``, for which the array must be running."""
 
 
 @dataclass(frozen=True, slots=True)

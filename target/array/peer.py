@@ -470,7 +470,7 @@ class Peer:
         if replicas:
             log.error(
                 "%s: rollback detected: its state is older than before (restored backup or VM snapshot); its"
-                " replicas of %s reject host I/O until you choose the source of a full resync (see pairctl status)",
+                " replicas of %s reject host I/O until you choose the source of a full resync (see pairvol status)",
                 " and ".join(map(self.sites.of, sorted(serials))),
                 ", ".join(replica.identity.name for replica in replicas),
             )

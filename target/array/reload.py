@@ -344,7 +344,7 @@ def _check_pairs_can_change(volumes: ServedVolumes, pairs: PairChanges, source: 
             raise UserError(
                 f"{source}: pair {pair.name} is in state {replica.state.name}, so its settings and its group cannot"
                 " change",
-                fix=f"run pairctl delete -d {pair.name}, reload, and create the pair again",
+                fix=f"run pairvol cci pairsplit -S -d {pair.name}, reload, and create the pair again",
             )
         if replica.change_lock.locked() or not replica.has_nothing_prepared:
             raise UserError(

@@ -174,7 +174,7 @@ class ServedPair:
             record = with_rolled_back(record, serial)
             log.error(
                 "pair %s: %s is a copy or a different file, not the one that the pair was created with; the replica"
-                " rejects host I/O until you choose the resync source (see pairctl status)",
+                " rejects host I/O until you choose the resync source (see pairvol status)",
                 name,
                 volume.remote_url or backend.path,
             )

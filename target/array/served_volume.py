@@ -133,7 +133,7 @@ class ServedVolume:
         if has_changed and pair and stored and _save_rolled_back(context.storage, pair, stored):
             log.error(
                 "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
-                " host I/O until you choose the resync source (see pairctl status)",
+                " host I/O until you choose the resync source (see pairvol status)",
                 pair.name,
                 backend.regular_file,
             )
@@ -202,7 +202,7 @@ class ServedVolume:
     async def check_responds(self) -> None:
         """Raise StoreUnresponsive if the volume's disk hangs. A command calls this before it starts I/O to it."""
         if self.is_stalled:
-            raise StoreUnresponsive(f"volume {self.name}: disk I/O is stalled", fix="see pairctl health")
+            raise StoreUnresponsive(f"volume {self.name}: disk I/O is stalled", fix="see pairvol health")
         if isinstance(self.store, FileVolume):
             with suppress(OSError):  # the I/O reports a failed disk
                 await access_store(self.store.path, partial(os.statvfs, self.store.real_path))
@@ -489,7 +489,7 @@ def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: 
     A truncated replica is also marked as rolled back, because the lost part would read as zeros if an operator extended
     the file again.
     """
-    rebuild = f"rebuild it from {array.site_names.peer} with the volume replace command that pairctl health shows"
+    rebuild = f"rebuild it from {array.site_names.peer} with the volume move command that pairvol health shows"
     if not path.exists() and not is_missing_device(path):
         raise UserError(
             f"volume file {path} is missing; it holds this site's replica of pair {pair.name}",

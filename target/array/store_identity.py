@@ -1,7 +1,7 @@
 """Recognition of a backing store by its volume ID, because a path can lead to another disk after a reboot. [IO]
 
 The metadata has the ID that each path had, and that of each replica. A store with another ID is *foreign*: it stays
-untouched and its volume offline until ``pairctl volume accept`` or ``volume replace`` records it. A file without an ID
+untouched and its volume offline until ``pairvol volume accept`` or ``volume move`` records it. A file without an ID
 is the recorded one if it still has the size and mtime with which the array closed it, as after ``tar`` or ``rsync -a``.
 """
 
@@ -118,6 +118,6 @@ class StoreIdentity:
             problem += f", and {file_bytes} bytes instead of {size_bytes}"
             return ForeignFileOfOtherSize(problem, found, recorded, fix=fix)
         if not found:
-            fix += f". If it is an exact copy, run at {self.array.site_name}: pairctl volume accept {name} --same-data"
+            fix += f". If it is an exact copy, run at {self.array.site_name}: pairvol volume accept {name} --same-data"
             fix += " --force" if self.pair else ""
         return ForeignStore(problem, found, recorded, fix=fix)

@@ -123,9 +123,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """Return the volume ``name``. Raises UserError unless hosts can use it."""
         volume = self.get(name)
         if volume is None or self.units.get(volume.config.lun) is not volume.unit:
-            raise UserError(f"volume {name} is offline or was removed", fix="see pairctl health")
+            raise UserError(f"volume {name} is offline or was removed", fix="see pairvol health")
         if volume.config.pending is not None:
-            raise UserError(f"volume {name} is incomplete", fix="see pairctl volume list for the command to repeat")
+            raise UserError(f"volume {name} is incomplete", fix="see pairvol volume list for the command to repeat")
         return volume
 
     def check_no_operation(self, names: Iterable[str]) -> None:
@@ -518,7 +518,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             task.result()
         elif any(each.export for each in self.snapshots.list_records(number=record.number)):
             raise UserError(
-                "the state directory does not respond; the export ends when it does", fix="see pairctl health"
+                "the state directory does not respond; the export ends when it does", fix="see pairvol health"
             )
 
     def _is_sanitizing(self, name: str) -> bool:

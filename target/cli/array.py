@@ -1,4 +1,4 @@
-"""The ``pairvol-array`` command: argument parsing, signal handling, and running the array until it is stopped. [IO]"""
+"""The process of an array: its configuration, its services and its signals. [IO]"""
 
 import argparse
 import asyncio
@@ -6,7 +6,6 @@ import logging
 import os
 import resource
 import signal
-import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from copy import deepcopy
@@ -15,10 +14,10 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from storage_model import __version__, checksum
+from initiator_shim.pair_control.exit_codes import OK, USER_ERROR
+from storage_model import checksum
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback
-from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag
 from storage_model.process.locations import default_state_dir
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
@@ -27,8 +26,8 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
 from target.array.reload import Reloader
-from target.cli.parser import OneLineParser
-from target.configuration.config import DEFAULT_PORTAL, ArrayConfig, assign_default_files, parse_document, parse_toml
+from target.cli.command import print_error
+from target.configuration.config import ArrayConfig, assign_default_files, parse_document, parse_toml
 from target.configuration.drop_ins import label_drop_in_keys, merge_drop_ins
 from target.configuration.lun_history import assign_numbers
 from target.configuration.monitoring import WebConfig
@@ -52,7 +51,6 @@ DEFERRED_MODULES = (
     "target.management.table",
     "target.array.served_pair",
     "target.array.snapshots.pairs",
-    "target.array.snapshots.pairs",
     "target.array.peer",
 )
 
@@ -60,66 +58,6 @@ log = logging.getLogger("pairvol.array")
 
 MAX_DESCRIPTORS = 1 << 16
 """The RLIMIT_NOFILE soft limit that the array requests. Each volume and each connection needs a file descriptor."""
-
-_EPILOG = """\
-examples:
-  pairvol-array --portal 127.0.0.1:3260 --volume 256MiB
-  pairvol-array --volume 64MiB,file=disk.img,block=4096 --volume 1GiB
-  pairvol-array --volume 10GiB,file=data.img,full --volume file=install.iso,write-protected,removable
-  pairvol-array --example site-a >site-a.toml && pairvol-array --config site-a.toml --state-dir state-a
-
-volume settings for --volume (a [[volumes]] section has equivalent keys):
-  SIZE             the capacity, such as 256MiB or 10GiB; must come first
-  file=PATH        store the data in this file or block device; SIZE is optional if it exists
-  rbd=POOL/IMAGE   serve this Ceph RBD image; omit SIZE. Optional: ceph-conf=FILE and ceph-user=NAME.
-                   Arrays with different portal group tags can share an image: one is active, the others standby
-  nbd=URI          serve this NBD export (nbd://HOST/NAME or nbd+unix://?socket=PATH); omit SIZE
-  memory           keep the data in memory; it is lost at exit. Without file, rbd, nbd or memory, the volume is
-                   a file in --state-dir if that is given, and otherwise in memory
-  block=512|4096   logical block size in bytes (default: 512)
-  physical=SIZE    physical block size reported to hosts for alignment (default: the logical block size)
-  thin | full      thin (default): allocate space on write and free it on UNMAP; full: allocate it at creation
-  write-protected  serve the volume read-only; several arrays can then share the file
-  removable        allow hosts to eject and load the medium
-  encrypted        encrypt the data with a key that SANITIZE can replace; a file's key is stored in PATH.key
-  name=NAME        the volume's name (default: volume0, volume1, ...)
-  vendor=TEXT      the vendor in the INQUIRY data (default: PAIRVOL); likewise product=TEXT and revision=TEXT
-  quorum           mark the volume as a cluster's quorum disk
-
-access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses, luns and volumes):
-  initiator=PATTERN        match this iSCSI name or shell pattern (default: *)
-  address=NETWORK          match this source address, such as 192.0.2.0/24 or ::1; repeatable (default: any)
-  lun=N                    expose this LUN; repeatable (default: all)
-  volume=NAME              expose this volume, instead of lun; repeatable
-  read-only                reject writes
-  admin                    allow pair control and management with pairctl
-  chap-user=NAME           require CHAP with this user name, and one of the next two settings
-  chap-secret-file=FILE    read the CHAP secret from this file, which must be readable only by its owner
-  chap-secret-env=NAME     read the CHAP secret from this environment variable
-  mutual-user=NAME         authenticate the target with this user name if the initiator requests mutual CHAP
-  mutual-secret-file=FILE  read the mutual CHAP secret from this file
-  mutual-secret-env=NAME   read the mutual CHAP secret from this environment variable
-  --discovery and the [discovery] section accept only the chap- and mutual- settings.
-
-login keys for --login and the [login] section (RFC 7143; discovery sessions keep the defaults):
-  HeaderDigest, DataDigest   CRC32C or None; an initiator that does not accept the value cannot log in
-  InitialR2T, ImmediateData  Yes or No
-  MaxBurstLength, FirstBurstLength, MaxRecvDataSegmentLength (bytes), MaxOutstandingR2T, DefaultTime2Wait (seconds)
-
-output:
-  one iscsi:// URL per LUN and portal, the http:// URL of --fault-control, then the line "ready"
-
-signals:
-  SIGINT   stop
-  SIGTERM  request a logout from all initiators, then stop
-  SIGHUP   reload --config while serving: add, remove or grow volumes, and update pairs, access rules, portals, the
-           link, the witness, secrets, copy rates, ALUA states and redirects. pairctl reload does the same, but
-           waits for the result and prints any error
-
-exit status:
-  0  stopped by a signal, or --check succeeded
-  2  invalid arguments or configuration, or a startup failure
-"""
 
 
 def import_deferred_modules() -> None:
@@ -135,129 +73,6 @@ def import_deferred_modules() -> None:
     checksum.load()
     for name in DEFERRED_MODULES:
         import_module(name)
-
-
-def find_examples() -> dict[str, Path]:
-    """Return the paths of the commented example configurations, by name."""
-    package = Path(__file__).parents[1]
-    folder = package / "examples"  # in an installed package; a checkout has them in scripts/examples
-    folder = folder if folder.is_dir() else package.parent / "scripts" / "examples"
-    return {file.stem: file for file in folder.glob("*.toml")}
-
-
-def argument_parser(program: str = "pairvol-array") -> argparse.ArgumentParser:
-    """Build the argument parser, which is also the source of the manual page and the shell completion."""
-    parser = OneLineParser(
-        program,
-        allow_abbrev=False,
-        description="A user-space iSCSI target with optional synchronous replication to a second array.",
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("--config", metavar="FILE", help="read this TOML file; other options override its settings")
-    names = sorted(find_examples())
-    parser.add_argument(
-        "--example",
-        choices=names,
-        metavar="NAME",
-        help=f"print a commented example configuration and exit: {', '.join(names)}",
-    )
-    parser.add_argument(
-        "--portal",
-        action="append",
-        metavar="HOST:PORT[,TAG]",
-        help=f"listen for iSCSI at this address (default: {DEFAULT_PORTAL}) in portal group TAG (default: 1);"
-        " port 0 picks a free port; repeatable",
-    )
-    parser.add_argument(
-        "--advertise",
-        action="append",
-        metavar="HOST:PORT[,TAG]",
-        help="address that discovery reports for portal group TAG (default: 1), for NAT and containers; repeatable",
-    )
-    parser.add_argument(
-        "--discovery",
-        metavar="SETTING[,...]",
-        help="require CHAP for discovery sessions; see the settings below (default: no authentication)",
-    )
-    parser.add_argument(
-        "--volume",
-        action="append",
-        metavar="SIZE[,SETTING...]",
-        help="serve a volume; see the settings below; repeatable, with LUNs numbered from 0",
-    )
-    parser.add_argument(
-        "--access",
-        action="append",
-        metavar="SETTING[,...]",
-        help="add an access rule; see the settings below; repeatable, and the first matching rule applies"
-        " (default: every initiator may use every LUN)",
-    )
-    parser.add_argument(
-        "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
-    )
-    parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated from the serial number)")
-    parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker")
-    for key, (metavar, text) in BROKER_KEYS.items():
-        parser.add_argument(broker_flag(key), metavar=metavar, help=text)
-    parser.add_argument(broker_flag(FORBIDDEN_KEY), help=argparse.SUPPRESS)
-    parser.add_argument(
-        "--background-rate",
-        metavar="SIZE",
-        help="bytes per second that SANITIZE and FORMAT UNIT may write; at least 1MiB (default: 128MiB)",
-    )
-    _add_fault_arguments(parser)
-    _add_operation_arguments(parser)
-    return parser
-
-
-def _add_fault_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--allow-faults", action="store_true", help="let initiators inject faults with pairctl fault; for tests only"
-    )
-    parser.add_argument(
-        "--fault-control",
-        metavar="HOST:PORT",
-        help="with --allow-faults: record requests, and serve the HTTP control interface at this loopback address",
-    )
-
-
-def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options for the state directory, monitoring, tracing and checking."""
-    parser.add_argument(
-        "--state-dir",
-        metavar="DIR",
-        help="directory for metadata, default volume files and the settings of pairvol init and pairctl"
-        " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
-    )
-    parser.add_argument(
-        "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra (http.listen)"
-    )
-    parser.add_argument("--http-token-file", metavar="FILE", help="file with the web UI's password (http.token_file)")
-    parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
-    parser.add_argument(
-        "--http-host", action="append", metavar="NAME", help="a DNS name of the web UI; repeatable (http.hosts)"
-    )
-    parser.add_argument(
-        "--trace",
-        action="append",
-        metavar="cdb|FILE.pcapng",
-        help="cdb: log each SCSI command; FILE.pcapng: capture the iSCSI traffic for Wireshark; repeatable",
-    )
-    parser.add_argument("--check", action="store_true", help="check that the array would start and serve all volumes")
-    parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
-    parser.add_argument(
-        "--log-level",
-        choices=["debug", "info", "warning", "error"],
-        default="info",
-        help="minimum severity to log (default: info)",
-    )
-
-
-def load_configuration(arguments: list[str] | None) -> tuple[ArrayConfig, str]:
-    """Return the configuration and the log level for these arguments (None: ``sys.argv``). Raises UserError."""
-    options = argument_parser().parse_args(arguments)
-    return build_configuration(options), options.log_level
 
 
 def build_configuration(
@@ -348,7 +163,7 @@ async def running_array(
     options: argparse.Namespace, config: ArrayConfig, hang_up: asyncio.Event
 ) -> AsyncIterator[RunningArray]:
     """Run an array and its services until the block ends. ``hang_up`` triggers a reload. Raises UserError."""
-    control_address = _parse_fault_control(options, config)
+    control_address = parse_fault_control(options, config)
     if options.config or config.state_dir:
         import_deferred_modules()
     log_accept_failures(log)
@@ -396,7 +211,7 @@ async def _serve(options: argparse.Namespace, config: ArrayConfig) -> None:
             sd_notify("STOPPING=1")
 
 
-def _parse_fault_control(options: argparse.Namespace, config: ArrayConfig) -> Address | None:
+def parse_fault_control(options: argparse.Namespace, config: ArrayConfig) -> Address | None:
     if options.fault_control is None:
         return None
     if not config.allow_faults:
@@ -467,36 +282,21 @@ def _raise_descriptor_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def main(arguments: list[str] | None = None) -> int:
-    """Run ``pairvol-array`` with these arguments (None: ``sys.argv``) and return its exit status."""
-    status = _run(arguments)
-    # If an RBD image did not close in time, a librbd callback could abort the interpreter's shutdown, so skip that.
-    if NATIVE_CALLBACK_SOURCES and arguments is None:
-        os._exit(status)
-    return status
-
-
-def _run(arguments: list[str] | None) -> int:
+def serve(options: argparse.Namespace) -> int:
+    """Run the array until a signal stops it, and return the exit status."""
     with non_blocking_streams():
+        status = OK
         try:
-            options = argument_parser().parse_args(arguments)
-            if options.example is not None:
-                print(find_examples()[options.example].read_text(encoding="utf-8"), end="")
-                return 0
             config = build_configuration(options)
-            if options.check:
-                from target.cli.check import check_start  # imports the replication code
-
-                _parse_fault_control(options, config)
-                asyncio.run(check_start(config))
-                print(f"{config.source}: configuration is valid")
-                return 0
             configure_logging(options.log_level)
             _raise_descriptor_limit()
             tune_malloc()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(_serve(options, config))
         except (UserError, VolumeError, OSError) as error:  # including backing store errors at start or stop
-            print(f"pairvol-array: {error}", file=sys.stderr)
-            return 2
-        return 0
+            print_error(str(error))
+            status = USER_ERROR
+    # If an RBD image did not close in time, a librbd callback could abort the interpreter's shutdown, so skip that.
+    if NATIVE_CALLBACK_SOURCES:
+        os._exit(status)
+    return status

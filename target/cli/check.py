@@ -1,4 +1,4 @@
-"""``pairvol-array --check``: the checks of a start, without its effects. [IO]
+"""``pairvol config check``: the checks of a start, without its effects. [IO]
 
 It may run beside the array that uses the same state directory, to test a configuration before a restart. Volumes that
 a start would leave offline count as errors.

@@ -1,4 +1,4 @@
-"""The argument parser of ``pairvol`` and ``pairvol-array``. [IO]"""
+"""An argument parser with one-line errors. [IO]"""
 
 import argparse
 from collections.abc import Iterable
@@ -10,12 +10,18 @@ from storage_model.errors import UserError, did_you_mean
 class OneLineParser(argparse.ArgumentParser):
     """An argument parser that raises a one-line UserError instead of printing the usage text."""
 
-    def parse_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
-        options, unknown = self.parse_known_args(args, namespace)
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **{"allow_abbrev": False, **options})
+
+    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
+        """Parse all of ``args``. A subparser rejects an unknown argument itself, because it knows the valid options."""
+        options, unknown = super().parse_known_args(args, namespace)
         if unknown:
-            guess = did_you_mean(unknown[0], self._option_string_actions)
+            flag = unknown[0].partition("=")[0]
+            replacement = (self.get_default("replaced_options") or {}).get(flag)
+            guess = f": use {replacement}" if replacement else did_you_mean(flag, self._option_string_actions)
             self.error(f"unrecognized arguments: {' '.join(unknown)}{guess}")
-        return options
+        return options, []
 
     def error(self, message: str) -> NoReturn:
         raise UserError(f"{message} (see {self.prog} --help)")

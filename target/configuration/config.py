@@ -90,7 +90,7 @@ class ArraySection(Table, frozen=True, kw_only=True):
     background_rate: Annotated[int, Converted(_parse_background_rate, format_exact_size)] = DEFAULT_BACKGROUND_RATE
     """The size per second that SANITIZE and FORMAT UNIT write on all volumes together; at least 1 MiB."""
     allow_faults: bool = False
-    """Whether administrators may [inject faults](faults.md#set-faults) with `pairctl fault`. For tests only."""
+    """Whether administrators may [inject faults](faults.md#set-faults) with `pairvol fault`. For tests only."""
 
 
 class ArrayConfig(ArraySection, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""The settings on the command line of ``pairvol-array``, which become tables for the parser of the file.
+"""The settings on the command line of ``pairvol serve``, which become tables for the parser of the file.
 
 Each table has an ``Origin`` that makes the parser's errors name the option.
 """

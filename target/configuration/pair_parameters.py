@@ -98,7 +98,7 @@ def _describe_missing_pair(source: str, name: str, stored: StoredPair) -> UserEr
     return UserError(
         f"{source}: [[pairs]] has no {name}, but this array holds a replica of that pair in state {stored.state.name}",
         fix=f'restore the section (name = "{name}", volume = "{stored.parameters.volume_name}"). To remove the pair,'
-        f" run pairctl delete -d {name} before removing the section",
+        f" run pairvol cci pairsplit -S -d {name} before removing the section",
     )
 
 
@@ -113,7 +113,8 @@ def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, st
             return UserError(
                 f"{config.source}: {location} = {_format_toml(value)}, but pair {pair.name} ({stored.state.name}) was"
                 f" created with {_format_toml(expected)}",
-                fix=f"restore that value. To change it, run pairctl delete -d {pair.name} first, and create the pair"
+                fix=f"restore that value. To change it, run pairvol cci pairsplit -S -d {pair.name} first,"
+                " and create the pair"
                 " again"
                 " afterwards",
             )
@@ -138,7 +139,7 @@ def check_backing_store(
     if stored is not None and size_bytes < stored.parameters.size_bytes:
         raise UserError(
             f"{where} has {size_bytes} bytes, but pair {name} was created with {stored.parameters.size_bytes}",
-            fix="restore the complete original file, or run the volume replace command that pairctl health shows",
+            fix="restore the complete original file, or run the volume move command that pairvol health shows",
         )
     for other_name, other in stored_pairs.items():
         if volume_id and other.parameters.volume == volume_id and other_name != name:

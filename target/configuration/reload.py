@@ -89,7 +89,7 @@ def pair_changes(old: ArrayConfig, new: ArrayConfig) -> PairChanges:
 def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | None]:
     """Return the new copy rate, by pair name, of each existing pair whose configured rate has changed.
 
-    The other pairs are omitted, so that a rate set with ``pairctl rate`` survives the reload.
+    The other pairs are omitted, so that a rate set with ``pairvol pair throttle`` survives the reload.
     """
     before = {pair.name: pair.copy_rate for pair in old.pairs}
     return {pair.name: pair.copy_rate for pair in new.pairs if pair.copy_rate != before.get(pair.name, pair.copy_rate)}

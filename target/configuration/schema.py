@@ -5,7 +5,7 @@ A section is a subclass of :class:`Table`, and a key is one of its fields::
     tag: Annotated[int, Meta(ge=1, le=65535)]
     size_bytes: Annotated[int | None, SIZE, RELOADABLE] = field(name="size", default=None)
 
-The parser, the command-line settings, ``pairctl config show`` and the reload checks all follow from the field. Its
+The parser, the command-line settings, ``pairvol config show`` and the reload checks all follow from the field. Its
 docstring is its Markdown row in ``target/docs/configuration.md``, and may end with ``Default: TEXT.``
 
 msgspec checks one key at a time, so that an error can name the key, the value and the valid values.

@@ -23,7 +23,7 @@ from target.configuration.schema import (
 MAX_VOLUMES = 4096
 MAX_LUN = 16383
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
-# A pair name is also used in a file name, an MQTT topic and a pairctl column. The 31-character limit follows CCI.
+# A pair name is also used in a file name, an MQTT topic and a pairvol column. The 31-character limit follows CCI.
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,30}")
 _IMAGE = re.compile(r"[^/@\0]+(/[^/@\0]+){1,2}")
 _NBD = re.compile(r"nbds?(\+unix|\+vsock)?://[^\0]+")
@@ -81,7 +81,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     lun: Annotated[int, Meta(ge=0, le=MAX_LUN), FILE_ONLY]
     """The LUN, 0 to 16383. Use the same LUN for both replicas of a pair. Default: position, from 0."""
     ldev: Annotated[int, Meta(ge=1, le=65535), FILE_ONLY] = 0
-    """The volume number that `pairctl` shows, 1 to 65535. Default: position, from 1."""
+    """The volume number that `pairvol` shows, 1 to 65535. Default: position, from 1."""
     size_bytes: Annotated[int | None, SIZE, RELOADABLE, RecordedAs("size_bytes")] = field(name="size", default=None)
     """Required unless `file` exists. Not allowed with `rbd` or `nbd`. Default: size of the backing store."""
     file: Annotated[str | None, Metavar("PATH")] = None
@@ -116,7 +116,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     quorum: Annotated[bool, RecordedAs("quorum")] = False
     """Whether the volume is a [quorum disk](quorum-disk.md)."""
     pending: Annotated[Pending | None, _PENDING, RELOADABLE, FILE_ONLY] = None
-    """Set by an unfinished `pairctl volume add`, `set` or `remove`. Hosts cannot see the volume."""
+    """Set by an unfinished `pairvol volume add`, `set` or `remove`. Hosts cannot see the volume."""
     vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
     product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT")] = None

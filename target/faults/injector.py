@@ -15,7 +15,7 @@ from typing import Protocol
 from storage_model.errors import UserError
 from storage_model.faults.fault import MAX_FAULTS, Effect, Fault, Request
 from storage_model.nexus import ITNexus
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.faults.history import RequestHistory
 
 log = logging.getLogger("pairvol.faults")
@@ -189,8 +189,8 @@ class FaultInjector:
         return any(each.fault.match.lun in (None, lun) and each.fault.match.has_commands for each in self.active)
 
     def is_exempt(self, initiator_name: str) -> bool:
-        """Return True if faults are set, but must not affect this initiator: ``pairctl``, which removes them."""
-        return bool(self.faults) and initiator_name == PAIRCTL_INITIATOR_NAME
+        """Return True if faults are set, but must not affect this initiator: ``pairvol``, which removes them."""
+        return bool(self.faults) and initiator_name == ADMIN_INITIATOR_NAME
 
     def select_waits(self, request: Request, can_apply: CanApply = lambda fault: True) -> list[SetFault]:
         """Count a request that has just arrived against the delays and hangs, and return all that hit it."""

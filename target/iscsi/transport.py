@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from storage_model.nexus import ITNexus, normalise_name
 from storage_model.options.address import format_address
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import BHS_LENGTH
 from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
@@ -771,10 +771,10 @@ class PortalConnection(asyncio.BufferedProtocol):
     def _should_log_session(self) -> bool:
         """Return True if this session's login or close should be logged, subject to the log rate limit.
 
-        Sessions of ``pairctl`` are logged only at DEBUG level, because monitoring opens them frequently.
+        Sessions of ``pairvol`` are logged only at DEBUG level, because monitoring opens them frequently.
         """
-        is_pairctl = self._connection is not None and self._connection.initiator_name == PAIRCTL_INITIATOR_NAME
-        return (not is_pairctl or log.isEnabledFor(logging.DEBUG)) and self._portal.can_log(self)
+        is_admin = self._connection is not None and self._connection.initiator_name == ADMIN_INITIATOR_NAME
+        return (not is_admin or log.isEnabledFor(logging.DEBUG)) and self._portal.can_log(self)
 
     def _log_login(self, connection: Connection, nexus: ITNexus) -> None:
         used = {"header": connection.parameters.header_digest, "data": connection.parameters.data_digest}

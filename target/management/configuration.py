@@ -1,4 +1,4 @@
-"""The commands ``reload``, ``config show``, ``profile`` and ``portal set``. [IO]"""
+"""The commands ``reload``, ``config show``, ``profile`` and ``site set --portal``. [IO]"""
 
 import asyncio
 from dataclasses import replace
@@ -19,7 +19,7 @@ from storage_model.management.configuration import (
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
 from target.configuration.reload import describe_changes, volume_changes
@@ -51,7 +51,7 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
     losses = tuple(
         Loss(LossKind.HOST_DISK, f"host {host} loses volume {volume.name} at {context.site}")
         for volume in removed
-        for host in sorted(set(array.list_initiators(volume.lun)) - {PAIRCTL_INITIATOR_NAME})
+        for host in sorted(set(array.list_initiators(volume.lun)) - {ADMIN_INITIATOR_NAME})
     )
     changes = await asyncio.to_thread(describe_changes, old, new)
     return Plan((*(f"apply: {change}" for change in changes), "read the secrets and certificates again"), losses)
@@ -65,7 +65,7 @@ async def show_config(context: Context, request: Request) -> JsonObject:
 
 @handles(PROFILE)
 async def build_profile(context: Context, request: Request) -> Profile:
-    """Return a profile of ``pairctl``. The peer is omitted, with a progress line, if its account is unavailable."""
+    """Return a profile of ``pairvol``. The peer is omitted, with a progress line, if its account is unavailable."""
     arrays = [_describe_array(context)]
     if context.array.peer is not None:
         try:
@@ -80,7 +80,7 @@ async def read_account(context: Context, request: Request) -> ProfileEntry:
     """Return this site's part of the peer's profile."""
     if not is_link_trusted(context.array):
         raise UserError(
-            "the link has no TLS to protect the secret", fix="run pairctl profile there, and append its output"
+            "the link has no TLS to protect the secret", fix="run pairvol config profile there, and append its output"
         )
     return _describe_array(context)
 
@@ -88,12 +88,7 @@ async def read_account(context: Context, request: Request) -> ProfileEntry:
 def _describe_array(context: Context) -> ProfileEntry:
     config = context.array.config
     for rule in context.array.portal.access.rules:
-        if (
-            rule.matches_name(PAIRCTL_INITIATOR_NAME)
-            and rule.chap
-            and rule.mask
-            and rule.mask.permits(Privilege.MANAGE)
-        ):
+        if rule.matches_name(ADMIN_INITIATOR_NAME) and rule.chap and rule.mask and rule.mask.permits(Privilege.MANAGE):
             try:
                 secret = rule.chap.secret.value.decode()
             except UnicodeDecodeError:
@@ -104,14 +99,16 @@ def _describe_array(context: Context) -> ProfileEntry:
             return ProfileEntry(config.site_name, url, rule.chap.user, secret)
     raise UserError(
         "no administrator account exists",
-        fix=f"add an [[access]] rule for {PAIRCTL_INITIATOR_NAME} with admin = true, chap_user and chap_secret_file,"
-        " then run pairctl reload",
+        fix=f"add an [[access]] rule for {ADMIN_INITIATOR_NAME} with admin = true, chap_user and chap_secret_file,"
+        " then run pairvol config reload",
     )
 
 
 @handles(PORTAL_SET)
 async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetResult:
     """Make ``addresses`` the portals of the group ``tag``, or of the array's only group."""
+    if request.site not in (None, context.site, context.array.config.serial):
+        raise UserError(f"this is {context.site}, not {request.site}", fix="set a site's portals on its own machine")
     async with context.this_site():
         groups = _list_groups(context.array.config)
         tag = next(iter(groups)) if request.tag is None and len(groups) == 1 else request.tag

@@ -42,7 +42,9 @@ class PeerUnavailable(UserError):
 def require_second_site(array: Array) -> "Peer":
     """Return the array's peer, which need not be connected. Raises PeerUnavailable if it has none."""
     if array.peer is None:
-        raise PeerUnavailable("this array has no second site", fix="add one with pairvol token, or with [remote_copy]")
+        raise PeerUnavailable(
+            "this array has no second site", fix="add one with pairvol site token, or with [remote_copy]"
+        )
     return array.peer
 
 
@@ -56,8 +58,8 @@ def require_trusted_link(array: Array) -> None:
     if not is_link_trusted(array):
         raise UserError(
             f"the link to {array.config.peer_site_name} is not authenticated, so it carries no configuration changes",
-            fix="at both sites, set remote_copy.certificate_file, private_key_file and ca_file and run pairctl reload,"
-            " then run pairctl link reconnect",
+            fix="at both sites, set remote_copy.certificate_file, private_key_file and ca_file and run"
+            " pairvol config reload, then run pairvol site reconnect",
         )
 
 
@@ -264,7 +266,7 @@ class Context:
 
     def _not_connected(self) -> PeerUnavailable:
         site = self.array.config.peer_site_name
-        return PeerUnavailable(f"{site} is not connected, so nothing was changed", fix="see pairctl health")
+        return PeerUnavailable(f"{site} is not connected, so nothing was changed", fix="see pairvol health")
 
     async def _wait_for_lock(self, acquire: Awaitable[object]) -> None:
         timer = asyncio.get_running_loop().call_later(

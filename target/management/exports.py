@@ -19,7 +19,7 @@ from storage_model.management.snapshot import SnapshotRequest
 from storage_model.nexus import normalise_name
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.snapshot import SnapshotExport, SnapshotExported, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.snapshots.exports import make_export_identity
@@ -132,7 +132,7 @@ def _choose_exports(
 
 def _find_host(context: Context, text: str) -> str:
     """Return the initiator name for ``text``, which may be the part of a known host's name after the colon."""
-    name, reserved = normalise_name(text[:1024]), {PAIRCTL_INITIATOR_NAME, NOBODY}
+    name, reserved = normalise_name(text[:1024]), {ADMIN_INITIATOR_NAME, NOBODY}
     if name in reserved:
         raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
     if name.startswith(("iqn.", "eui.", "naa.")):
@@ -144,7 +144,7 @@ def _find_host(context: Context, text: str) -> str:
             return host
         case []:
             hint = did_you_mean(name, {each.partition(":")[2] for each in known})
-            hint = hint or "; give its initiator name (iqn.…), or add it with pairctl host add"
+            hint = hint or "; give its initiator name (iqn.…), or add it with pairvol host add"
             raise UserError(f"--host {text[:40]}: no such host{hint}")
         case hosts:
             raise UserError(f"--host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
@@ -155,7 +155,7 @@ def _find_rule(context: Context, host: str) -> AccessRule:
     for rule in context.array.portal.access.rules or [ALLOW_ALL]:
         if rule.matches_name(host):
             return rule
-    raise UserError(f"no access rule lets {host} log in", fix=f"first run pairctl host add {host}")
+    raise UserError(f"no access rule lets {host} log in", fix=f"first run pairvol host add {host}")
 
 
 def _find_live_volumes(context: Context, host: str, records: Sequence[SnapshotRecord]) -> dict[str, int]:

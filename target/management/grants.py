@@ -1,4 +1,4 @@
-"""The commands ``grant list``, ``grant rotate`` and ``grant revoke``. [IO]
+"""The commands ``site list --credentials``, ``site rekey`` and ``site revoke``. [IO]
 
 The listing is derived from the state in effect, so it cannot differ from it. Each grant names the commands that rotate
 and revoke it. This module implements those that belong to no other noun.
@@ -78,7 +78,7 @@ async def _list_tokens(context: Context) -> list[Grant]:
         is_open = token.outage is None if peer is None else not token.has_outage_ended(peer.generation.own)
         if is_open and not token.used_by and time.time() < token.expires_at:
             detail = "adds a second site" if token.outage is None else f"replaces {config.peer_site_name}"
-            revoke = f"pairctl grant revoke {token.name}"
+            revoke = f"pairvol site revoke {token.name}"
             grants.append(Grant(GrantKind.TOKEN, token.name, detail, revoke=revoke, expires_at=token.expires_at))
     return grants
 
@@ -92,7 +92,7 @@ async def _list_link_certificates(context: Context) -> list[Grant]:
     owners = dict.fromkeys(tls.trusted, config.peer_site_name if is_generated else "CA") | {
         tls.certificate: context.site
     }
-    rotate = "pairctl link rekey" if is_generated else ""
+    rotate = "pairvol site rekey link" if is_generated else ""
     return [
         Grant(GrantKind.LINK, owner, format_fingerprint(certificate), rotate, expires_at=expiry.timestamp())
         for certificate, owner in owners.items()
@@ -107,10 +107,10 @@ def _list_accounts(context: Context) -> Iterator[Grant]:
         detail = "no CHAP" if rule.chap is None else f"CHAP user {rule.chap.user}{', mutual' if rule.mutual else ''}"
         if rule.admin:
             is_generated = rule.chap is not None and _is_generated(context, rule.chap.secret, ADMIN_SECRET)
-            yield Grant(GrantKind.ADMIN, rule.initiator, detail, "pairctl grant rotate admin" if is_generated else "")
+            yield Grant(GrantKind.ADMIN, rule.initiator, detail, "pairvol site rekey admin" if is_generated else "")
         elif config.state_dir is not None and rule.initiator in context.catalog.version.catalog.hosts:
-            rotate = f"pairctl host add {rule.initiator} --new-secret" if rule.chap else ""
-            yield Grant(GrantKind.HOST, rule.initiator, detail, rotate, f"pairctl host remove {rule.initiator}")
+            rotate = f"pairvol host add {rule.initiator} --new-secret" if rule.chap else ""
+            yield Grant(GrantKind.HOST, rule.initiator, detail, rotate, f"pairvol host remove {rule.initiator}")
         elif rule.initiator != NOBODY:
             yield Grant(GrantKind.HOST, rule.initiator, detail)
     if not config.access:
@@ -118,7 +118,7 @@ def _list_accounts(context: Context) -> Iterator[Grant]:
     if config.discovery.chap is not None:
         yield Grant(GrantKind.HOST, "discovery", f"CHAP user {config.discovery.chap.user}")
     if config.web is not None and config.web.token is not None:
-        rotate = "pairctl grant rotate web" if _is_generated(context, config.web.token, WEB_PASSWORD) else ""
+        rotate = "pairvol site rekey web" if _is_generated(context, config.web.token, WEB_PASSWORD) else ""
         yield Grant(GrantKind.WEB, str(config.web.address), "password", rotate)
 
 
@@ -129,7 +129,7 @@ def _list_witness_credentials(context: Context) -> Iterator[Grant]:
     details += [
         (label, date.timestamp()) for label, date in list_expiry_dates(context.array.remote.witness.certificates)
     ]
-    rotate, revoke = f"pairctl witness set {' '.join(witness.urls)}", "pairctl witness remove"
+    rotate, revoke = f"pairvol witness set {' '.join(witness.urls)}", "pairvol witness remove"
     for detail, expires_at in details or [("no credentials", None)]:
         yield Grant(GrantKind.WITNESS, witness.urls[0], detail, rotate, revoke, expires_at)
 
@@ -141,7 +141,7 @@ def _list_exports(context: Context) -> Iterator[Grant]:
         if (export := record.export) is not None:
             name, access = f"{record.scope} {record.name}", "writable" if export.is_writable else "read-only"
             yield Grant(
-                GrantKind.EXPORT, name, f"{access}, to {export.host}", revoke=f"pairctl snapshot unexport {name}{site}"
+                GrantKind.EXPORT, name, f"{access}, to {export.host}", revoke=f"pairvol snapshot unexport {name}{site}"
             )
 
 
@@ -164,7 +164,7 @@ async def rotate(context: Context, request: GrantRotateRequest) -> GrantRotateRe
     if not any(grant.kind == request.name and grant.rotate for grant in _list_accounts(context)):
         raise UserError(
             f"{context.site} has no {request.name} secret that pairvol has generated",
-            fix="to change a secret of a hand-written file, edit its file and run pairctl reload",
+            fix="to change a secret of a hand-written file, edit its file and run pairvol config reload",
         )
     if request.name == "web":
         async with context.this_site():
@@ -173,7 +173,7 @@ async def rotate(context: Context, request: GrantRotateRequest) -> GrantRotateRe
             await context.apply({})
         return GrantRotateResult((context.site,), str(_secret_path(context, WEB_PASSWORD)))
     async with changing_catalog(context, needs_peer=False) as change:
-        action = "replace the administrator's secret, and end the sessions of remote pairctl commands"
+        action = "replace the administrator's secret, and end the sessions of remote pairvol commands"
         await context.present(Plan((action,)))
         await change.commit(_with_new_admin_secret, ADMIN)
     sites = tuple(site.site for site in change.sites)
@@ -197,7 +197,7 @@ async def revoke(context: Context, request: GrantRevokeRequest) -> GrantRevokeRe
         if request.name not in (token.name for token in await _list_tokens(context)):
             raise UserError(
                 f"{context.site} has no valid token {request.name[:40]!r}",
-                fix="pairctl grant list shows the command that revokes each grant",
+                fix="pairvol site list --credentials shows the command that revokes each grant",
             )
         await context.present(Plan((f"revoke the token {request.name}",)))
         directory = SiteDirectory(context.drop_ins.store.state_dir)

@@ -1,7 +1,7 @@
 """The greeting, by which an array learns why its peer does not connect although it is running. [IO]
 
 The link reports a rollback or a retirement, but only if it opens. It does not open for an array whose state directory
-predates ``link rekey``, or that was replaced, because the peer no longer accepts its certificate. While the link is
+predates ``site rekey``, or that was replaced, because the peer no longer accepts its certificate. While the link is
 down, each array therefore fetches a greeting from the peer's join listener, which needs no client certificate.
 
 A greeting whose sender has an unknown certificate could be forged. It never changes stored state: it only prolongs the

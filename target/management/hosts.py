@@ -32,7 +32,7 @@ from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.nexus import normalise_name
 from storage_model.options.address import peer_address
 from storage_model.options.secret import make_secret
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.access import MAX_RULES, check_chap_user, parse_network
 from target.configuration.config import check_iqn
 from target.iscsi.access import AccessRule
@@ -81,7 +81,7 @@ def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
     sessions: dict[str, list[PortalConnection]] = {}
     for connection in context.array.portal.logged_in:
         nexus = connection.nexus
-        if nexus is not None and connection.local_user is None and nexus.initiator_name != PAIRCTL_INITIATOR_NAME:
+        if nexus is not None and connection.local_user is None and nexus.initiator_name != ADMIN_INITIATOR_NAME:
             sessions.setdefault(nexus.initiator_name, []).append(connection)
     return sessions
 
@@ -157,7 +157,7 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
 
 def _check_name(text: str) -> str:
     name = check_iqn(normalise_name(text[:1024]), "IQN")
-    if name in (PAIRCTL_INITIATOR_NAME, NOBODY):
+    if name in (ADMIN_INITIATOR_NAME, NOBODY):
         raise UserError(f"{name} is reserved", fix="use the name in the host's /etc/iscsi/initiatorname.iscsi")
     return name
 
@@ -184,7 +184,7 @@ def _select_volumes(
 
 
 def _suggest(name: str, known: Collection[str]) -> str:
-    return did_you_mean(name, known) or "; see pairctl volume list"
+    return did_you_mean(name, known) or "; see pairvol volume list"
 
 
 def _merge_settings(context: Context, before: Host | None, name: str, request: HostAddRequest) -> Host:
@@ -247,6 +247,8 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
     name = _check_name(request.name)
     async with changing_catalog(context, needs_peer=False) as change:
         sites, catalog = await _inspect(change, name), change.catalog
+        if request.must_exist and name not in catalog.hosts:
+            raise UserError(f"there is no host {name}{did_you_mean(name, catalog.hosts)}", fix="see pairvol host list")
         host = _merge_settings(context, catalog.hosts.get(name), name, request)
         added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
         host = replace(host, mappings=host.mappings | added)
@@ -274,7 +276,7 @@ async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemov
         sites, before, host = await _inspect(change, name), change.catalog.hosts.get(name), None
         if before is None and any(normalise_name(rule.initiator) == name for rule in config.access):
             raise UserError(
-                f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairctl reload"
+                f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairvol config reload"
             )
         mappings = frozenset() if before is None else before.mappings
         missing = {each.volume for each in mappings}.difference(*(site.volumes for site in sites))

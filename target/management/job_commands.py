@@ -23,7 +23,7 @@ async def cancel_job(context: Context, request: CancelRequest) -> CancelResult:
     """Cancel a job, and wait briefly for its end. Its changes so far stay, and repeating its command completes them."""
     job = context.jobs.running.get(request.id)
     if job is None or job is context.job or job.task is None:
-        raise UserError(f"{context.site} has no job {request.id}", fix="see pairctl job list")
+        raise UserError(f"{context.site} has no job {request.id}", fix="see pairvol job list")
     info = context.jobs.describe(request.id)
     await context.present(Plan((f"cancel job {request.id}, {job.command}; its changes so far stay",)))
     job.cancel(context.origin)

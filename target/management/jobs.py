@@ -93,7 +93,7 @@ class Jobs:
             holder = "another command" if self._holder is None else f"{self._holder.command} by {self._holder.origin}"
             raise UserError(
                 f"{holder} is still running",
-                fix="repeat the command when it has ended; see pairctl job list at that site",
+                fix="repeat the command when it has ended; see pairvol job list at that site",
             ) from None
         self._holder = job
         try:

@@ -291,7 +291,7 @@ async def _check_outage(context: Context, token: IssuedToken, outage: Outage) ->
     if token.has_outage_ended(peer.generation.own):
         raise UserError(
             f"the token is void, because {lost} has returned since it was issued",
-            fix=f"if {lost} is lost again, run at {config.site}: pairctl site replace {lost}",
+            fix=f"if {lost} is lost again, run at {config.site}: pairvol site replace {lost}",
         )
     unusable = await check_can_rebuild(context)
     for name in sorted(unusable.keys() - outage.abandoned_pairs):

@@ -1,4 +1,4 @@
-"""The commands ``link move``, ``link reconnect``, ``link rekey`` and ``link trust``. [IO]
+"""The commands ``site set --link-address``, ``site reconnect``, ``site rekey link`` and ``site set --trust``. [IO]
 
 A move takes three steps. After a crash at any point, the connecting array still tries the address on which its peer
 listens:
@@ -102,7 +102,7 @@ def check_not_overridden(context: Context, keys: Iterable[str]) -> None:
             raise UserError(
                 f"{context.drop_ins.store.directory / name}.toml overrides remote_copy.{key}, so a change would have"
                 " no effect",
-                fix="move the key to a file whose name sorts before link.toml, and run pairctl reload",
+                fix="move the key to a file whose name sorts before link.toml, and run pairvol config reload",
             )
 
 
@@ -133,7 +133,7 @@ async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
 @handles(LINK_MOVE)
 async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
     """Change the link address of a site at both arrays or, if the link is down, at this one."""
-    (peer, _), is_here = require_link(context), is_this_site(context, request.name)
+    (peer, _), is_here = require_link(context), request.name is None or is_this_site(context, request.name)
     other = context.array.config.peer_site_name
     site = context.site if is_here else other
     if peer.rpc is None:
@@ -149,9 +149,9 @@ async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
             await (context if is_here else session).run(check_address, _AddressRequest(str(address)))
             await context.present(Plan((f"set the link address of {site} to {address}",)))
             await _move_at_both_sites(context, session, str(address), is_here=is_here)
-    return LinkMoveResult(
-        site, str(address), None if is_complete else other, f"pairctl link move {request.name} {address}"
-    )
+    name = request.name or context.array.config.site or context.array.config.serial
+    command = f"pairvol site set {name} --link-address {address}"
+    return LinkMoveResult(site, str(address), None if is_complete else other, command)
 
 
 def is_this_site(context: Context, name: str) -> bool:
@@ -265,7 +265,7 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
             if fence is not FenceLevel.NEVER:
                 raise UserError(
                     f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors",
-                    fix=f"run pairctl split {name}",
+                    fix=f"run pairvol pair split {name}",
                 )
         if error := (await _probe_link(context, session)).error:
             raise UserError(f"a test connection failed, so the link was left as it is: {error}")
@@ -273,9 +273,9 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
             Plan((f"close the connection to {session.site} and open a new one; hosts pause briefly",))
         )
         old = peer.rpc
-        peer.link.reconnect(f"pairctl link reconnect, by {context.origin}")
+        peer.link.reconnect(f"pairvol site reconnect, by {context.origin}")
     if not await wait_until(lambda: peer.rpc not in (None, old), RESYNC_WAIT_SECONDS):
-        raise UserError(f"the link has not reconnected yet: {peer.link.down_reason}", fix="see pairctl health")
+        raise UserError(f"the link has not reconnected yet: {peer.link.down_reason}", fix="see pairvol health")
 
     def list_pending() -> list[str]:
         return [
@@ -315,7 +315,7 @@ async def rekey(context: Context, request: Request) -> LinkRekeyResult:
         if error := (await _probe_link(context, peer)).error:
             raise UserError(
                 f"a test connection failed: {error}; the old credentials are still accepted",
-                fix="fix the cause, and repeat pairctl link rekey",
+                fix="fix the cause, and repeat pairvol site rekey link",
             )
         context.progress("revoking the old credentials")
         for site in sites:
@@ -337,7 +337,7 @@ async def trust(context: Context, request: LinkTrustRequest) -> LinkTrustResult:
             raise UserError(f"{name} does not answer at {link.peer}", fix="start its array, and repeat the command")
         greeting, certificate = answer
         if greeting.identity != peer.identity or format_fingerprint(certificate) != request.fingerprint.lower():
-            raise UserError(f"{name} does not present that certificate", fix="see pairctl health at both sites")
+            raise UserError(f"{name} does not present that certificate", fix="see pairvol health at both sites")
         is_new, attempt = certificate not in tls.trusted, _Attempt(secrets.token_hex(4))
         is_renewed = is_new and peer.first_contact.hold is Hold.OUTDATED
         actions = [f"accept only the certificate {request.fingerprint} from {name}"] if is_new else []
@@ -351,20 +351,20 @@ async def trust(context: Context, request: LinkTrustRequest) -> LinkTrustResult:
             await context.drop_ins.write_secret(f"link-{attempt.tag}-peer.crt", pem.encode())
             await context.run(finish, attempt)
         own = format_fingerprint((await _require_generated_certificate(context)).certificate)
-    return LinkTrustResult(name, None if own in greeting.trusted else f"pairctl link trust {own}")
+    return LinkTrustResult(name, None if own in greeting.trusted else f"pairvol site set --trust {own}")
 
 
 async def _require_generated_certificate(context: Context) -> LinkTls:
     """Return the link's credentials. Raises UserError unless a command can replace them."""
     if (tls := require_link(context)[0].link.tls) is None:
         raise UserError(
-            "the link has no certificates to replace", fix="add them to [remote_copy], and run pairctl reload"
+            "the link has no certificates to replace", fix="add them to [remote_copy], and run pairvol config reload"
         )
     if not await asyncio.to_thread(is_self_signed, tls.certificate):
         raise UserError(
             "the link's certificate is from your own CA",
             fix="at each site, replace the files remote_copy.certificate_file and remote_copy.private_key_file, and run"
-            " pairctl reload",
+            " pairvol config reload",
         )
     check_not_overridden(context, LinkTlsConfig._fields)
     return tls
@@ -372,11 +372,11 @@ async def _require_generated_certificate(context: Context) -> LinkTls:
 
 @step("link.check_rekey", is_read_only=True)
 async def check_rekey(context: Context, request: Request) -> None:
-    """Raise UserError unless this array can take part in ``link rekey``."""
+    """Raise UserError unless this array can take part in ``site rekey link``."""
     await _require_generated_certificate(context)
     if not require_link(context)[0].link.is_encrypted:
         raise UserError(
-            "the established connection predates the link's credentials", fix="run pairctl link reconnect first"
+            "the established connection predates the link's credentials", fix="run pairvol site reconnect first"
         )
 
 

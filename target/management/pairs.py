@@ -5,7 +5,7 @@ from contextlib import suppress
 from storage_model.errors import UserError
 from storage_model.management.pair import PAIR_USAGE, PairUsage, ReplicaUsage, UsageRequest
 from storage_model.pair.states import Side
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import HostService
 from target.management.context import Context, handles, step
 
@@ -26,7 +26,7 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
     for volume in context.array.volumes.values():
         if (control := volume.control) is not None and (name := control.replica.identity.name) in request.pairs:
             is_served = control.status().host_service is not HostService.NONE
-            hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ()) - {PAIRCTL_INITIATOR_NAME}
+            hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ()) - {ADMIN_INITIATOR_NAME}
             sources = tuple(filter(control.replica.needs_new_wwid, (Side.P_VOL, Side.S_VOL)))
             usage[name] = ReplicaUsage(tuple(sorted(hosts)), control.replica.has_unsynced_data, sources)
     return usage

@@ -13,7 +13,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.snapshot import RestoreSize, SnapshotKind, SnapshotRecord, SnapshotState
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
@@ -102,7 +102,7 @@ def _plan_abort(
     if request.keep_wwid:
         raise UserError("--keep-wwid does not apply to --abort", fix="omit it")
     if records[0].number not in context.array.restores.running and not any(each.restore for each in records):
-        raise UserError(f"{label} is not being restored", fix="see pairctl snapshot list")
+        raise UserError(f"{label} is not being restored", fix="see pairvol snapshot list")
     pairs.check_peer_usable()
     return Plan((f"abort the restore of {label}",), list_abort_losses(context.array, records))
 
@@ -183,7 +183,7 @@ def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:
     hosts.update(host for lun in luns for host in array.list_initiators(lun))
     lost = {each.initiator_name for unit in units for each in array.server.lun_identities.list_lost_users(unit)}
     return _Hosts(
-        tuple(f"{host} at {context.site}" for host in sorted(hosts - {PAIRCTL_INITIATOR_NAME})),
+        tuple(f"{host} at {context.site}" for host in sorted(hosts - {ADMIN_INITIATOR_NAME})),
         tuple(f"{host} at {context.site} (disconnected)" for host in sorted(lost - hosts)),
     )
 
@@ -231,9 +231,9 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, s_vols: Sequence
     name = controls[0].group_name if len(controls) > 1 else controls[0].replica.identity.name
     is_in_sync = await _wait_for_resync(context, pairs)
     if not is_in_sync and controls[0].replica.is_connected:
-        notes.append(f"{name} is still suspended; see pairctl health")
+        notes.append(f"{name} is still suspended; see pairvol health")
     elif not is_in_sync:
-        notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairctl health")
+        notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairvol health")
     if moved := [each for each in s_vols if not each.replica.identity.is_stretched]:
         with suppress(UserError):
             if is_in_sync and moved[0].replica.role is PairRole.P_VOL:
@@ -241,7 +241,9 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, s_vols: Sequence
                     await site.run(_take_back, _SwapRequest(moved[0].replica.identity.name))
                 await _wait_for_resync(context, pairs)
         if moved[0].replica.role is PairRole.P_VOL:
-            notes.append(f"the P-VOL has moved to this site; to move it back, run pairctl takeover {name} at {peer}")
+            notes.append(
+                f"the P-VOL has moved to this site; to move it back, run pairvol pair takeover {name} at {peer}"
+            )
     return notes
 
 
@@ -269,7 +271,7 @@ async def _take_back(context: Context, request: _SwapRequest) -> None:
     """Take back the P-VOLs of the group of a pair, which the peer has needed for a restore."""
     name, peer = request.pair, context.array.peer
     if peer is None or (control := peer.controls.get(name)) is None:
-        raise UserError(f"pair {name} is offline", fix="see pairctl health")
+        raise UserError(f"pair {name} is offline", fix="see pairvol health")
     try:
         await control.request(PairRequest(PairVerb.SWAP_RESYNC, control.serial, group=True))
     except PairRefused as refused:

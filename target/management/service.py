@@ -197,11 +197,11 @@ class ManagementService:
         commands, _ = _load_tables()
         name, command = request.command, commands.get(request.command)
         if command is None:
-            raise UserError(f"the array has no command {name[:40]!r}", fix="use the pairctl of the array's version")
+            raise UserError(f"the array has no command {name[:40]!r}", fix="use the pairvol of the array's version")
         if not connection.mask.permits(Privilege.MONITOR if command.is_read_only else Privilege.MANAGE):
             reason = "needs an administrator"
             fix = (
-                "run pairctl on the array's machine, or log in with the account of an access rule that has admin = true"
+                "run pairvol on the array's machine, or log in with the account of an access rule that has admin = true"
                 " and is not read_only"
             )
         elif command.local_only and connection.local_user is None:

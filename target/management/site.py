@@ -1,13 +1,24 @@
-"""The commands ``site replace`` and ``site remove``, and the conditions for rebuilding the peer. [IO]"""
+"""The commands ``site list``, ``replace`` and ``remove``, and the conditions for rebuilding the peer. [IO]"""
 
 import asyncio
 import time
+from contextlib import suppress
 from pathlib import PurePath
 
 from storage_model.errors import UserError
 from storage_model.health.report import list_names
+from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.site import SITE_REMOVE, SITE_REPLACE, SiteRemoveResult, SiteReplaceResult, SiteRequest
+from storage_model.management.site import (
+    SITE_LIST,
+    SITE_REMOVE,
+    SITE_REPLACE,
+    ListedSite,
+    SiteListResult,
+    SiteRemoveResult,
+    SiteReplaceResult,
+    SiteRequest,
+)
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
@@ -15,7 +26,7 @@ from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
 from target.array.peer import Peer
 from target.configuration.config import ArrayConfig
 from target.configuration.schema import Document
-from target.management.context import Context, handles, require_second_site
+from target.management.context import Context, handles, require_second_site, step
 from target.management.grants import replace_admin_secret
 from target.management.link import (
     GENERATED_FILES,
@@ -23,6 +34,7 @@ from target.management.link import (
     is_this_site,
     wait_until,
 )
+from target.management.portals import list_portals
 from target.management.setup.site_directory import (
     CERTIFICATE,
     PEER_CERTIFICATE,
@@ -71,6 +83,23 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
     return SiteReplaceResult(lost, context.site, "invited", token.encode(), token.expires_at, *address, external)
 
 
+@handles(SITE_LIST)
+async def list_sites(context: Context, request: Request) -> SiteListResult:
+    """Return the addresses of this site and, if there is one, of the other."""
+    sites, config = [await context.run(describe_site, request)], context.array.config
+    if config.remote_copy is not None:
+        sites.append(ListedSite(config.peer_site_name, str(config.remote_copy.peer)))
+        with suppress(UserError):
+            sites[1] = await context.peer.run(describe_site, request)
+    return SiteListResult(tuple(sites))
+
+
+@step("site.describe", is_read_only=True)
+async def describe_site(context: Context, request: Request) -> ListedSite:
+    config, portals = context.array.config, tuple(portal.address for portal in list_portals(context.array))
+    return ListedSite(context.site, str(config.remote_copy.listen) if config.remote_copy else "", config.iqn, portals)
+
+
 @handles(SITE_REMOVE)
 async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResult:
     """Retire the peer, connected or not, and leave this array as it was before the join. The link is removed last."""
@@ -79,10 +108,10 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
         assert config.remote_copy is not None
         name, serial, link = config.peer_site_name, config.remote_copy.peer_serial, context.drop_ins.read("link")
         if link is None or context.drop_ins.read("site") is None:
-            fix = "remove the pairs there and run pairctl reload, and then do the same with [remote_copy]"
+            fix = "remove the pairs there and run pairvol config reload, and then do the same with [remote_copy]"
             raise UserError("[remote_copy] is in a hand-written file", fix=fix)
         if volumes := [pair.volume for pair in config.pairs]:
-            fix = f"for each, at the site of its primary, first run pairctl volume set {volumes[0]} --local --force"
+            fix = f"for each, at the site of its primary, first run pairvol volume set {volumes[0]} --local --force"
             raise UserError(f"volumes are still replicated to {name}: {list_names(volumes)}", fix=fix)
         actions = f"lock {name} out, and remove the link", "replace the administrator's secret"
         loss = Loss(LossKind.REDUNDANCY, f"no volume could be replicated until an empty site joins in place of {name}")
@@ -101,7 +130,7 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
 
 
 def _prepare_next_join(directory: SiteDirectory, link: Document) -> None:
-    """Store the address and the certificate of ``link`` where ``pairvol token`` finds them, and void all tokens."""
+    """Store the address and certificate of ``link`` where ``pairvol site token`` finds them, and void all tokens."""
     own = directory.load_link_certificate(link["remote_copy"])
     directory.store_secrets([(PRIVATE_KEY, own.private_key.encode()), (CERTIFICATE, own.certificate.encode())])
     directory.save_record(SetupRecord(listen=link["remote_copy"]["listen"]))
@@ -148,11 +177,11 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
     lost = config.peer_site_name
     refusal = f"{config.site_name} cannot rebuild {lost}"
     if peer.first_contact.hold is Hold.OUTDATED or peer.replacement.retirement:
-        raise UserError(f"{refusal}, which has seen a later state of this array", fix="see pairctl health")
+        raise UserError(f"{refusal}, which has seen a later state of this array", fix="see pairvol health")
     unusable = dict.fromkeys(peer.offline_pairs, "is offline")
     for name, control in peer.controls.items():
         replica, record = control.replica, control.replica.record
-        takeover = f"if {lost} is lost for good, run pairctl takeover {control.group.name or name} --force first"
+        takeover = f"if {lost} is lost for good, run pairvol pair takeover {control.group.name or name} --force first"
         if replica.is_rolled_back:
             unusable[name] = "is empty or was rolled back"
         elif replica.role is PairRole.SMPL:
@@ -170,7 +199,7 @@ def _connected_error(config: ArrayConfig) -> UserError:
     site = config.peer_site_name
     return UserError(
         f"{site} is connected, so it cannot be replaced",
-        fix=f"for a failed disk, run pairctl volume replace VOLUME --site {site}, and to replace the whole machine,"
+        fix=f"for a failed disk, run pairvol volume move VOLUME --site {site}, and to replace the whole machine,"
         " stop its array first",
     )
 

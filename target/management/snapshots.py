@@ -204,7 +204,7 @@ async def _delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
     records = await delete_snapshot(context.array, request.name, request.snapshot)
     info = replace(describe_snapshot(context.array, records), state="deleted")
     is_aborted = any(each.is_restore_failed for each in records)
-    note = "the restore is aborted; restore another snapshot or a backup, or see pairctl health for a pair"
+    note = "the restore is aborted; restore another snapshot or a backup, or see pairvol health for a pair"
     return SnapshotResult(**asdict(info), notes=(note,) if is_aborted else ())
 
 
@@ -218,7 +218,7 @@ async def list_snapshots(context: Context, request: SnapshotListRequest) -> Snap
         try:
             there = await context.peer.run(_list, SnapshotListRequest(name and _name_for_peer(array, name)))
         except UserError as error:
-            cause = "it is not reachable; see pairctl health" if isinstance(error, PeerUnavailable) else error
+            cause = "it is not reachable; see pairvol health" if isinstance(error, PeerUnavailable) else error
             there = SnapshotList((), (f"the snapshots of {array.config.peer_site_name} are not listed: {cause}",))
     snapshots = sorted(here.snapshots + there.snapshots, key=lambda each: each.created_at)
     return SnapshotList(tuple(snapshots), here.notes + there.notes)

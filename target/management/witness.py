@@ -46,7 +46,7 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
         if (request.private_key or request.password) and not peer.link.is_encrypted:
             raise UserError(
                 f"the credentials cannot be sent to {session.site}, because the replication link is not encrypted",
-                fix="edit [witness] at both sites and run pairctl reload, or set up TLS for the link first",
+                fix="edit [witness] at both sites and run pairvol config reload, or set up TLS for the link first",
             )
         urls = parse_witness(WITNESS_SET.name, {"endpoints": list(request.endpoints)}).urls
         action = f"test {', '.join(urls)} from both sites, and make it their witness"
@@ -72,7 +72,7 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
         context.progress("waiting until the stretched pairs are protected again")
     if not await wait_until(is_settled, PROTECTION_WAIT_SECONDS):
         raise UserError(
-            "both sites have the new witness, but the pairs are not protected yet", fix="see pairctl health"
+            "both sites have the new witness, but the pairs are not protected yet", fix="see pairvol health"
         )
     return _observe(context)
 
@@ -93,7 +93,7 @@ async def remove_witness(context: Context, request: Request) -> WitnessResult:
         return not any(each.is_failover_ready and each.current.arbiter is Arbiter.WITNESS for each in replicas)
 
     if not await wait_until(is_unused, PROTECTION_WAIT_SECONDS):
-        raise UserError("the witness is removed, but a pair still names it as its arbiter", fix="see pairctl health")
+        raise UserError("the witness is removed, but a pair still names it as its arbiter", fix="see pairvol health")
     return _observe(context)
 
 
@@ -104,7 +104,7 @@ async def plan_removal(context: Context, request: Request) -> Plan:
     if config.witness is None:
         return Plan()
     if context.drop_ins.read(WITNESS) is None:
-        raise UserError("[witness] is in a hand-written file", fix="remove it there, and run pairctl reload")
+        raise UserError("[witness] is in a hand-written file", fix="remove it there, and run pairvol config reload")
     stretched = ", ".join(pair.volume for pair in config.pairs if pair.is_stretched)
     loss = Loss(LossKind.REDUNDANCY, f"{stretched} would no longer fail over automatically")
     return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if stretched else ())

@@ -19,7 +19,7 @@ from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.management import MANAGEMENT_LUN
-from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIRCTL_INITIATOR_NAME, PairIn, decode_pair_control_in
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PAIR_CONTROL_IN, PairIn, decode_pair_control_in
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.site_names import SiteNames
 from storage_model.standards import scsi_pages as pages
@@ -584,7 +584,7 @@ class DeviceServer:
             announce_change(self, lu, nexus)  # the mask also has the site of the host
 
     def _attach_nexus(self, lu: LogicalUnit, nexus: ITNexus) -> None:
-        if nexus.initiator_name != PAIRCTL_INITIATOR_NAME:  # costly with many LUs, and pairctl ignores ALUA
+        if nexus.initiator_name != ADMIN_INITIATOR_NAME:  # costly with many LUs, and pairvol ignores ALUA
             announce_change(self, lu, nexus)
         lu.unit_attentions.add_nexus(nexus)
         self._check_lun_identity(lu, nexus)

@@ -120,7 +120,7 @@ class ArraySnapshots:
     def get_snapshots(self, volume: str) -> VolumeSnapshots:
         """Return the snapshots of an attached volume, for reading them."""
         if volume not in self.volumes:
-            raise UserError(f"volume {volume} is offline", fix="pairctl health shows why")
+            raise UserError(f"volume {volume} is offline", fix="pairvol health shows why")
         return self.volumes[volume].chain
 
     async def attach(
@@ -459,7 +459,7 @@ class ArraySnapshots:
         del self._deletions[record.number, record.volume]
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error(
-                "snapshot %s of volume %s: cannot free its space: %s; repeat pairctl snapshot delete",
+                "snapshot %s of volume %s: cannot free its space: %s; repeat pairvol snapshot delete",
                 record.name,
                 record.volume,
                 error,

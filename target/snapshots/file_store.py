@@ -39,7 +39,7 @@ class SnapshotsUnavailable(UserError):
     """A side file cannot be found or read. Writes to the volume would destroy the snapshots ``records``."""
 
     def __init__(self, problem: str, records: Sequence[SnapshotRecord]) -> None:
-        super().__init__(problem, fix="make it available again; pairctl health shows how to abandon the snapshots")
+        super().__init__(problem, fix="make it available again; pairvol health shows how to abandon the snapshots")
         self.records = records
 
 
@@ -184,7 +184,7 @@ class SideFileDirectory:
         try:
             return await access_store(self.directory, lambda: (self._find_existing().stat().st_dev, self._measure()[1]))
         except OSError as error:
-            raise UserError(f"{self.directory}: {error.strerror}", fix="see pairctl health") from None
+            raise UserError(f"{self.directory}: {error.strerror}", fix="see pairvol health") from None
 
     def close(self) -> None:
         """Let the threads end. The files must have been closed."""

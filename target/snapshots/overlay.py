@@ -179,7 +179,7 @@ class Overlays:
             except VolumeError as error:
                 log.error(
                     "snapshot %s of volume %s: its export is not served, because the overlay is unusable: %s; run"
-                    " pairctl snapshot unexport, and export it again",
+                    " pairvol snapshot unexport, and export it again",
                     record.name,
                     record.volume,
                     error,

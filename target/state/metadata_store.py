@@ -107,7 +107,7 @@ RESERVED_BYTES = 1 << 20
 _CHECKPOINT_PAGES = 64
 """The size of the write-ahead log (256 KiB) at which SQLite starts to reuse it. The rest is for large transactions."""
 
-_RECREATE_HINT = "rebuild this array from its peer (run the resync command that pairctl status shows there)"
+_RECREATE_HINT = "rebuild this array from its peer (run the resync command that pairvol status shows there)"
 _RECOVERY_HINT = (
     "nothing was changed. Restore the state directory from a backup, or start with an empty one and " + _RECREATE_HINT
 )

@@ -18,7 +18,7 @@ from storage_model.options.secret import make_secret
 from storage_model.process.loop_thread import LoopThread
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import MAX_PORTAL_GROUPS
 from target.faults.history import RequestRecord

@@ -7,9 +7,9 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from initiator_shim.__main__ import serve_shim
 from initiator_shim.config import ShimConfig, parse_unit_url
 from initiator_shim.pyscsi_device import PyscsiDevice
+from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.pair.request import PairRequest

@@ -1,4 +1,4 @@
-"""The runner of the matrix: every changing command of pairctl in every adverse state. See tests/README.md."""
+"""The runner of the matrix: every changing command of pairvol in every adverse state. See tests/README.md."""
 
 import argparse
 import asyncio
@@ -16,9 +16,9 @@ from pathlib import Path
 
 from scripts.harness import processes
 from tests.matrix.cell import Cell, list_cells, run_cell
+from tests.matrix.cli_threads import cli_in_threads
 from tests.matrix.installation import Property
 from tests.matrix.mutants import MUTANTS, is_caught
-from tests.matrix.pairctl_threads import pairctl_in_threads
 from tests.matrix.random_walk import run_walk
 from tests.support.fork_server import ForkServer
 
@@ -124,7 +124,7 @@ def main() -> int:
     if args.list:
         print(*cells, sep="\n")
         return 0
-    with contextlib.closing(ForkServer()) as server, pairctl_in_threads():
+    with contextlib.closing(ForkServer()) as server, cli_in_threads():
         processes.spawn, seconds = server.spawn, args.minutes * 60
         return asyncio.run(_run_random(args.seed, seconds) if args.random else _run_cells(cells, args.jobs, seconds))
 

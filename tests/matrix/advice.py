@@ -1,4 +1,4 @@
-"""An operator who confirms warnings, and runs the commands that ``pairctl health`` advises as they are printed."""
+"""An operator who confirms warnings, and runs the commands that ``pairvol health`` advises as they are printed."""
 
 import asyncio
 import re
@@ -10,8 +10,8 @@ from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.processes import Completed
+from tests.matrix.cli_threads import get_parser
 from tests.matrix.installation import Installation, Property, Violation
-from tests.matrix.pairctl_threads import get_parser
 
 TAKEOVER_SUCCESSES = (0, 1, 2, 4)
 _CONFIRMATIONS = ("--force", "--overwrite", "--incomplete")
@@ -35,7 +35,7 @@ def is_success(line: str, done: Completed) -> bool:
 
 def find_confirmation(line: str, refusal: str) -> str:
     """Return the option that ``refusal`` advises to add to ``line``, or "". Advice for other commands is ignored."""
-    text = re.sub(rf"pairctl (?!{line.split()[0]})[^;,\n]*", "", refusal)
+    text = re.sub(rf"pairvol (?!{line.split()[0]})[^;,\n]*", "", refusal)
     return next((each for each in _CONFIRMATIONS if each in text and each not in line and has_option(line, each)), "")
 
 
@@ -44,7 +44,7 @@ async def run_confirmed(installation: Installation, site: ManagedSite, line: str
     while True:
         words = line.split()
         is_prompted = words[0] == "takeover" and "--force" in words and has_option(line, "--yes-i-know", words[1])
-        done = await installation.pairctl(site, f"{line} --yes-i-know {words[1]}" if is_prompted else line)
+        done = await installation.cli(site, f"{line} --yes-i-know {words[1]}" if is_prompted else line)
         if is_success(line, done) or not (option := find_confirmation(line, done.error)):
             break
         line, warning = f"{line} {option}", f"{warning} {done.output} {done.error}"
@@ -85,7 +85,7 @@ def _list_advice(installation: Installation, site: str, finding: dict[str, Any],
     sources = [fix for fix in finding["fixes"] if "keep the data of" in fix["condition"]]
     for fix in finding["fixes"]:
         condition, command = fix["condition"], fix["command"]
-        if command.startswith("pairctl") and _holds(installation, condition, len(sources) == 1, lost_site):
+        if command.startswith("pairvol") and _holds(installation, condition, len(sources) == 1, lost_site):
             named = re.search(r"(?:^At|, at|run at) (berlin|paris)", condition)
             where = installation.good_site if "site that has the data" in condition else named[1] if named else site
             yield _Advice(where, condition, command)
@@ -94,7 +94,7 @@ def _list_advice(installation: Installation, site: str, finding: dict[str, Any],
 async def _follow(installation: Installation, advice: _Advice) -> str:
     """Run the advised commands. Return "", or the refusal."""
     for command in advice.command.split(" && "):
-        line = command.removeprefix("pairctl ")
+        line = command.removeprefix("pairvol ")
         done = await run_confirmed(installation, installation.sites[advice.site], line, advice.condition)
         if not is_success(line, done):
             return f"`{line}` is refused: {done.error.strip()}"

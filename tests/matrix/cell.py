@@ -167,7 +167,7 @@ class _Trial:
         installation, invocation = self._installation, self._invocation
         if has_option(line, "--dry-run"):
             before = await self._has_effect(installation.here)
-            plan = await installation.pairctl(installation.here, f"{line} --dry-run")
+            plan = await installation.cli(installation.here, f"{line} --dry-run")
             if invocation.suspends_failover and plan.status == 0:
                 is_announced = re.search("failover|fail over", plan.output) is not None
                 self._check(is_announced, Property.NO_LOSS, "the plan omits the loss of automatic failover")

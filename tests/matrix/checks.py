@@ -66,7 +66,7 @@ async def check_snapshots(installation: Installation) -> None:
 async def _compare_export(installation: Installation, site: ManagedSite, snapshot: Snapshot, options: str) -> str:
     host = installation.backup_host
     line = f"snapshot export {snapshot.volume.name} {snapshot.name} --host {host.iqn} --json{options}"
-    if (done := await installation.pairctl(site, line)).status:
+    if (done := await installation.cli(site, line)).status:
         return f"its export is refused: {done.error}"
     lun = done.json()["luns"][0]["lun"]
     await host.find_path(site, lun)

@@ -1,18 +1,28 @@
-"""The invocations of each command of pairctl that changes something, with the effects that hosts must see."""
+"""The invocations of each command of pairvol that changes something, with the effects that hosts must see."""
 
 import copy
 from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
 
-from initiator_shim.pairctl.commands.table import COMMANDS
 from scripts.harness.managed_sites import ManagedSite
+from target.cli.table import load_commands
 from tests.matrix.advice import run_confirmed
 from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES
 from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind, Snapshot
 
 READ_ONLY_COMMANDS = {
-    *("array", "config show", "curchk", "display", "events", "evtwait", "grant list", "health", "host list"),
+    *(
+        "array",
+        "config show",
+        "curchk",
+        "display",
+        "events",
+        "evtwait",
+        "site list --credentials",
+        "health",
+        "host list",
+    ),
     *("job list", "profile", "snapshot list", "status", "volchk", "volume list", "wait", "watch"),
 }
 """The commands that need no invocation."""
@@ -60,8 +70,8 @@ class Invocation:
 
     @property
     def command(self) -> str:
-        """The name of the row in pairctl's table."""
-        return next(each.name for each in COMMANDS if f"{self.line} ".startswith(f"{each.name} "))
+        """The name of the row in pairvol's table."""
+        return next(each.name for each in load_commands() if f"{self.line} ".startswith(f"{each.name} "))
 
 
 # Preparations
@@ -202,14 +212,14 @@ INVOCATIONS = [
     Invocation("volume-add", "volume add new 1M {kind}", _has_volume("new"), kinds=_MANAGED),
     Invocation(
         "volume-pair",
-        f"volume add db {VOLUME_BYTES} --stretched",
+        f"volume add db {VOLUME_BYTES} --active-active",
         _has_pair("P-VOL", "S-VOL"),
         kinds=frozenset({Kind.LOCAL}),
     ),
     Invocation("volume-unpair", "volume set db --local", _has_setting("mode", "local"), kinds=PAIRED),
     Invocation(
         "volume-stretch",
-        "volume set db --stretched",
+        "volume set db --active-active",
         _has_setting("mode", "stretched"),
         kinds=frozenset({Kind.REPLICATED, Kind.LOCAL}),
     ),
@@ -231,7 +241,7 @@ INVOCATIONS = [
         takes_disk=True,
         needed_in=("healthy", "store-full", "state-directory-full", "host-dead"),
     ),
-    Invocation("volume-replace", "volume replace db --site berlin", kinds=PAIRED),
+    Invocation("volume-replace", "volume move db --site berlin", kinds=PAIRED),
     Invocation(
         "snapshot-create",
         "snapshot create db fresh",
@@ -291,14 +301,14 @@ INVOCATIONS = [
     Invocation("host-unmap", f"host remove {_NODE} --volume db", _not(_is_mapped), takes_disk=True),
     Invocation("site-replace", "site replace {peer}", needed_in=()),
     Invocation("site-remove", "site remove {peer}", kinds=_ONE_KIND, needed_in=()),
-    Invocation("grant-rotate", "grant rotate admin", kinds=_ONE_KIND),
-    Invocation("grant-revoke", "grant revoke unknown", kinds=_ONE_KIND, needed_in=()),
+    Invocation("grant-rotate", "site rekey admin", kinds=_ONE_KIND),
+    Invocation("grant-revoke", "site revoke unknown", kinds=_ONE_KIND, needed_in=()),
     Invocation("job-cancel", "job cancel {job}", kinds=_ONE_KIND, needed_in=()),
-    Invocation("link-trust", f"link trust {'0' * 64}", kinds=_ONE_KIND, needed_in=()),
-    Invocation("link-rekey", "link rekey", kinds=_ONE_KIND),
-    Invocation("link-move", "link move {moved} 127.0.0.2", kinds=_ONE_KIND),
-    Invocation("link-reconnect", "link reconnect", kinds=PAIRED),
-    Invocation("portal-set", "portal set 127.0.0.1 127.0.0.2", kinds=_ONE_KIND),
+    Invocation("link-trust", f"site set --trust {'0' * 64}", kinds=_ONE_KIND, needed_in=()),
+    Invocation("link-rekey", "site rekey link", kinds=_ONE_KIND),
+    Invocation("link-move", "site set {moved} --link-address 127.0.0.2", kinds=_ONE_KIND),
+    Invocation("link-reconnect", "site reconnect", kinds=PAIRED),
+    Invocation("portal-set", "site set --portal 127.0.0.1 127.0.0.2", kinds=_ONE_KIND),
     Invocation("witness-set", "witness set {witness}", kinds=ACTIVE_ACTIVE, suspends_failover=True),
     Invocation(
         "witness-remove", "witness remove", kinds=_ONE_KIND, follow_up="witness set {witness}", suspends_failover=True

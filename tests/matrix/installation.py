@@ -21,8 +21,8 @@ from scripts.harness.processes import Completed, ProcessFailed, run_to_end, runn
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from target.faults.proxy import LinkProxy
+from tests.matrix.cli_threads import run_cli
 from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, ZEROS, Contents, Host
-from tests.matrix.pairctl_threads import run_pairctl
 
 COMMAND_DEADLINE_SECONDS = 60.0
 
@@ -65,7 +65,7 @@ class Kind(StrEnum):
         """The options of ``volume add``."""
         if self not in PAIRED:
             return ""
-        mode = "--stretched" if self in ACTIVE_ACTIVE else "--replicated"
+        mode = "--active-active" if self in ACTIVE_ACTIVE else "--active-passive"
         return f"{mode} --quorum" if self in (Kind.QUORUM, Kind.STRETCHED_QUORUM) else mode
 
 
@@ -186,7 +186,7 @@ class Installation:
         else:
             options = self.kind.options if is_db_paired else "--quorum" * ("--quorum" in self.kind.options)
             await self.must(berlin, f"volume add db {VOLUME_BYTES} --lun 0 --file {file} {options}")
-        await self.must(berlin, f"volume add other {VOLUME_BYTES} --lun 1 --stretched")
+        await self.must(berlin, f"volume add other {VOLUME_BYTES} --lun 1 --active-active")
         await self.must(berlin, f"host add {self.backup_host.iqn} --no-chap")
         for volume in (self.db, self.other):
             await self.must(berlin, f"host add {volume.host.iqn} --volume {volume.name} --no-chap")
@@ -211,29 +211,29 @@ class Installation:
 
     # Commands
 
-    async def pairctl(self, site: ManagedSite, line: str) -> Completed:
+    async def cli(self, site: ManagedSite, line: str) -> Completed:
         """Run a command line at ``site``. Raises Violation if it does not end in time."""
         try:
             async with asyncio.timeout(COMMAND_DEADLINE_SECONDS):
-                done = await run_pairctl("-a", str(site.state), *shlex.split(line))
+                done = await run_cli("-a", str(site.state), *shlex.split(line))
         except TimeoutError:
             raise Violation(Property.ENDS, f"`{line}` does not end at {site.site}") from None
         shown = done.error if "--json" in line else done.error + done.output.partition("\n\n")[0]
-        self.log(f"{site.site}$ pairctl {line} -> {done.status}  {shown.strip()[:1500]}")
+        self.log(f"{site.site}$ pairvol {line} -> {done.status}  {shown.strip()[:1500]}")
         is_bug = "Traceback" in done.error or "internal error" in done.error
         self.check(not is_bug, Property.ENDS, f"`{line}` crashes: {done.error.strip()[-200:]}")
         return done
 
     async def must(self, site: ManagedSite, line: str) -> Completed:
         """Run a command that prepares the cell. Raises ProcessFailed unless it succeeds."""
-        done = await self.pairctl(site, line)
+        done = await self.cli(site, line)
         if done.status:
             raise ProcessFailed(f"`{line}` fails at {site.site}: {done.error.strip()}")
         return done
 
     async def query(self, site: ManagedSite, line: str) -> Any:
         """Return the JSON output of a command that changes nothing. Raises Violation if it has none."""
-        done = await self.pairctl(site, f"{line} --json")
+        done = await self.cli(site, f"{line} --json")
         if not done.output:
             raise Violation(Property.ENDS, f"`{line}` fails at {site.site}: {done.error.strip()}")
         return json.loads(done.output)

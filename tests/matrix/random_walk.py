@@ -185,7 +185,7 @@ class _Walk:
 
     async def _replace_disk(self) -> None:
         site = self._pick_site()
-        await self._run(f"volume replace db --site {site.site} --file {site.state}/disk-{self._number}.img", site)
+        await self._run(f"volume move db --site {site.site} --file {site.state}/disk-{self._number}.img", site)
 
     async def _take_snapshot(self) -> None:
         installation, site, name = self._installation, self._pick_site(), f"s{self._number}"
@@ -215,13 +215,13 @@ class _Walk:
 
     async def _add_and_remove(self) -> None:
         name, host = f"v{self._number}", self._installation.new_host.iqn
-        await self._run(f"volume add {name} 1M --stretched --group other")
+        await self._run(f"volume add {name} 1M --active-active --group other")
         await self._run(f"host add {host} --volume {name} --no-chap")
         await self._run(f"host remove {host}")
         await self._run(f"volume remove {name} --erase")
 
     async def _change_link(self) -> None:
-        await self._run(self._random.choice(("link rekey", "link reconnect")))
+        await self._run(self._random.choice(("site rekey link", "site reconnect")))
 
     async def _move_p_vol(self) -> None:
         await self._run("takeover db")

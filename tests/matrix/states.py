@@ -63,7 +63,7 @@ class State:
         """Check the state's own expectations of a command that has failed."""
 
     async def repair(self) -> None:
-        """Remove the cause of the fault, as far as that is possible without pairctl."""
+        """Remove the cause of the fault, as far as that is possible without pairvol."""
 
     def check(self) -> None:
         """Check the state's own expectations, after the recovery."""
@@ -443,7 +443,7 @@ class Joining(State):
     async def enter(self) -> None:
         installation, berlin = self.installation, self.installation.sites.berlin
         line = f"volume add db {VOLUME_BYTES} {installation.kind.options} --group other"
-        self._pairing = asyncio.create_task(installation.pairctl(berlin, line))
+        self._pairing = asyncio.create_task(installation.cli(berlin, line))
         installation.cleanup.callback(self._pairing.cancel)
         await wait_until(partial(self._is_copying, berlin), what="the copy", interval=0.3)
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from initiator_shim.pairctl.commands.table import COMMANDS
 from scripts.harness.processes import ROOT, run_to_end
+from target.cli.table import load_commands
 from tests.matrix.cell import list_cells
 from tests.matrix.commands import INVOCATIONS, READ_ONLY_COMMANDS
 from tests.matrix.mutants import MUTANTS, Mutant
@@ -31,7 +31,7 @@ SAMPLE = (
 
 
 def test_each_command_has_an_invocation_or_is_read_only() -> None:
-    assert {each.name for each in COMMANDS} == {each.command for each in INVOCATIONS} | READ_ONLY_COMMANDS
+    assert {each.name for each in load_commands()} == {each.command for each in INVOCATIONS} | READ_ONLY_COMMANDS
 
 
 def test_names_of_cells_are_unique_and_include_the_sample() -> None:

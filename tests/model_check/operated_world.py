@@ -66,7 +66,7 @@ class OperatedWorld(StretchedWorld):
 
     def _operate(self, state: State, name: str, site: int) -> State:
         if name in _FORCED:
-            # pairctl warns that the replica may be stale. That is no excuse if the array knows that it is.
+            # pairvol warns that the replica may be stale. That is no excuse if the array knows that it is.
             is_warned = name in _TAKEOVERS and not self.view(state, site).records[0].is_known_stale(SERIALS[site])
             state = self._beyond(state, is_forced=True, is_warned=state.beyond.is_warned or is_warned)
         return super()._operate(state, name, site)

@@ -30,7 +30,7 @@ from tests.model_check.state import Host, State
 
 HELLO, FIN = b"HELLO", b"FIN"
 OPERATOR = 99
-"""The host number of the operator's pairctl session, at either array."""
+"""The host number of the operator's pairvol session, at either array."""
 
 EARLY_TURNS = 4
 """An early input arrives after 0 to 3 iterations of the array's loop."""

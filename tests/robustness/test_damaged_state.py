@@ -30,11 +30,11 @@ volume = "data"
 
 def startup_error(config: Path, limit: Callable[[], None] | None = None) -> str:
     """Start the array, which must exit with status 2, and return its one error line."""
-    command = [sys.executable, "-m", "target", "--config", str(config)]
+    command = [sys.executable, "-m", "target", "serve", "--config", str(config)]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, preexec_fn=limit)
     assert ended.returncode == 2, ended.stderr
     assert "Traceback" not in ended.stderr and not ended.stdout
-    (line,) = (line for line in ended.stderr.splitlines() if line.startswith("pairvol-array: "))
+    (line,) = (line for line in ended.stderr.splitlines() if line.startswith("pairvol: "))
     return line
 
 

@@ -45,7 +45,7 @@ WITHOUT = {
     *((0x08, None), (0x28, None), (0x88, None), (0xA8, None)),  # READ: a transfer length, in blocks
     (0x25, None),  # READ CAPACITY(10): eight bytes, always
     *((0x84, 0x00), (0x84, 0x01), (0x84, 0x04)),  # need a copy operation; tested with EXTENDED COPY
-    *((0xC0, 0x00), (0xC0, 0x01), (0xC0, 0x02)),  # vendor-specific; tested with pairctl
+    *((0xC0, 0x00), (0xC0, 0x01), (0xC0, 0x02)),  # vendor-specific; tested with pairvol
 }
 REQUESTS = [
     "03 00",

@@ -7,14 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.__main__ import parse_arguments
 from initiator_shim.chap_arguments import load_chap_credentials
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused, TargetNotTrusted
-from initiator_shim.pairctl.arguments import argument_parser
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
-from target.cli.array import load_configuration
+from target.cli.arguments import argument_parser, parse_arguments
+from target.cli.commands.serve import load_configuration
 from target.configuration.credentials import load_access_rules
 from tests.robustness.chap_array import CHAP, chap_array, secret_file
 from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER
@@ -23,7 +22,7 @@ from tests.support.shims import shim
 
 ARRAY = ("target", "--portal", "127.0.0.1:0", "--volume", "1MiB")
 SHIM = ("initiator_shim", "--listen", "127.0.0.1:0", "--array", "127.0.0.1:1")
-PAIRCTL = ("initiator_shim.pairctl", "-a", "iscsi://127.0.0.1:1", "status")
+PAIRCTL = ("target", "-a", "iscsi://127.0.0.1:1", "status")
 FORMS = [form for secret in (SECRET, TARGET_SECRET) for form in (secret, secret.hex().encode(), b64encode(secret))]
 
 
@@ -61,7 +60,7 @@ def with_chap(command: Sequence[str], secret: str) -> list[str]:
     return [*command, "--chap-user", USER, f"--chap-{key}", value]
 
 
-COMMANDS = pytest.mark.parametrize("command", [ARRAY, SHIM, PAIRCTL], ids=["pairvol-array", "pairvol-shim", "pairctl"])
+COMMANDS = pytest.mark.parametrize("command", [ARRAY, SHIM, PAIRCTL], ids=["pairvol serve", "pairvol shim", "pairvol"])
 
 
 @COMMANDS

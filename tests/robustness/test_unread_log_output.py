@@ -118,7 +118,16 @@ async def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) 
         die_with_parent()
         os.closerange(0, 3)
 
-    arguments = [sys.executable, "-m", "target", "--portal", f"127.0.0.1:{port}", "--volume", f"1MiB,file={file}"]
+    arguments = [
+        sys.executable,
+        "-m",
+        "target",
+        "serve",
+        "--portal",
+        f"127.0.0.1:{port}",
+        "--volume",
+        f"1MiB,file={file}",
+    ]
     process = subprocess.Popen([*arguments, "--iqn", PLAIN_TARGET], cwd=ROOT, preexec_fn=close_streams)
 
     async def session() -> IscsiSession | None:

@@ -14,8 +14,8 @@ from storage_model.pair.states import PairState
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from tests.simulation.arrays import SimulatedArray
+from tests.simulation.cli_operator import CliOperator
 from tests.simulation.features import DATA, LOG, Change
-from tests.simulation.pairctl_operator import PairctlOperator
 from tests.simulation.sites import Sites
 
 _RETRY_SECONDS = 0.3
@@ -75,7 +75,7 @@ async def _grow_alone(sites: Sites, enlarge: Callable[[SimulatedArray], None]) -
 class Changes:
     """The administrator who makes the change of a run."""
 
-    def __init__(self, sites: Sites, operator: PairctlOperator) -> None:
+    def __init__(self, sites: Sites, operator: CliOperator) -> None:
         self._sites = sites
         self._random = sites.random
         self._operator = operator

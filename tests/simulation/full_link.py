@@ -7,12 +7,12 @@ from initiator_shim.initiator.session_errors import SessionError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS
 from tests.simulation.arrays import LUNS, PORTAL, REGIONS, SimulatedArray
+from tests.simulation.cli_operator import CliOperator
 from tests.simulation.clients import Client, write_cdb
 from tests.simulation.disks import BLOCK, numbered
 from tests.simulation.event_loop import Process
 from tests.simulation.features import BULK
 from tests.simulation.multipath import Verdict, judge
-from tests.simulation.pairctl_operator import PairctlOperator
 from tests.simulation.sites import Sites
 
 _WARM_UP_SECONDS = 8.0
@@ -22,7 +22,7 @@ _MIN_SHARE = 0.1
 """The share of the link's bandwidth that the host at each site must get."""
 
 
-async def saturate_link(sites: Sites, operator: PairctlOperator) -> None:
+async def saturate_link(sites: Sites, operator: CliOperator) -> None:
     """Saturate the link from both sites, with a random bandwidth, write size and queue depth. Then split the pair."""
     random, journal = sites.random, sites.journal
     write_bytes = random.choice((1, 2, 4)) * REGION_BYTES

@@ -1,4 +1,4 @@
-"""A simulated pairctl operator, who creates, splits, resyncs, swaps, deletes and repairs pairs at random."""
+"""A simulated pairvol operator, who creates, splits, resyncs, swaps, deletes and repairs pairs at random."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,8 +8,8 @@ from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
-from initiator_shim.pairctl.operations import find_pairs, take_over
-from initiator_shim.pairctl.takeover import TakeoverResult
+from initiator_shim.pair_control.operations import Reporter, find_pairs, take_over
+from initiator_shim.pair_control.takeover import TakeoverResult
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -91,7 +91,7 @@ class Operator:
     async def run(self) -> None:
         for number, array in enumerate(SERIALS):
             self._clients[array] = Client(
-                "iqn.2026-11.org.pairvol:pairctl", bytes((0x80, 0, 0, 0, 0, number)), array, PORTAL
+                "iqn.2026-11.org.pairvol:admin", bytes((0x80, 0, 0, 0, 0, number)), array, PORTAL
             )
         while True:
             await asyncio.sleep((0.3 if self.calm else self._habits.think) * self._random.expovariate(1.0))
@@ -150,7 +150,7 @@ class Operator:
             raise
 
     async def _force(self, array: str, pair: str) -> None:
-        """Run ``pairctl takeover --force`` on one pair or all, discarding writes that only the peer has."""
+        """Run ``pairvol pair takeover --force`` on one pair or all, discarding writes that only the peer has."""
         units = await find_pairs(self._clients[array], _SECONDS)
         imaged = [unit for unit in units if unit.status.image is not None]
         if self._random.random() < 0.5:
@@ -163,7 +163,7 @@ class Operator:
         for unit in units + imaged if any(unit in imaged for unit in units) else units:  # an image is restored whole
             self._forced[unit.status.pair_name] = array
             self._ledger.forced(unit.status.pair_name, SERIALS[array], incomplete=incomplete)
-        report = partial(self._journal.note, "operator", "is told:")
+        report = Reporter("takeover", partial(self._journal.note, "operator", "is told:"))
         results = await take_over(self._clients[array], units, _SECONDS, report, force=True, incomplete=incomplete)
         self._journal.note("operator", "has taken over at", array, results)
         for number in results.values():
@@ -185,7 +185,7 @@ class Operator:
         return self._habits.split_brain > 0 and StatusFlag.SPLIT_BRAIN in status.flags
 
     async def _force_delete(self, array: str, pair: str) -> None:
-        """Run ``pairctl delete --force`` to end a split brain. A later poll recreates the pair."""
+        """Run ``pairvol cci pairsplit -S --force`` to end a split brain. A later poll recreates the pair."""
         self._ledger.given_up(pair, SERIALS[array])
         await self._do(array, pair, PairControlOut(PairOut.DELETE, PairOption.FORCE), alone=True)
 

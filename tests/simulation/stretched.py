@@ -9,6 +9,7 @@ from typing import Any
 from tests.chaos.stretched.history import Kind
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.changes import Changes
+from tests.simulation.cli_operator import CliOperator
 from tests.simulation.faults import Faults
 from tests.simulation.features import DATA, QUORUM, Change, Schedule
 from tests.simulation.fencers import Fencers
@@ -16,7 +17,6 @@ from tests.simulation.full_link import saturate_link
 from tests.simulation.interrupted_resync import InterruptedResync
 from tests.simulation.multipath import MultipathHost
 from tests.simulation.oracle import Oracle
-from tests.simulation.pairctl_operator import PairctlOperator
 from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
 from tests.simulation.quorum_disk import release_quorum, win_quorum
 from tests.simulation.sites import Sites
@@ -27,7 +27,7 @@ STALL_FAILOVER_SECONDS = 15.0
 """The same after a stall or a slowdown, which takes longer to detect."""
 _RECOVERY_SECONDS = 150.0
 _DETECTION_SECONDS = 8.0
-"""Time after a fault within which ``pairctl status`` must stop reporting protection that no longer exists."""
+"""Time after a fault within which ``pairvol status`` must stop reporting protection that no longer exists."""
 _LATEST_SECONDS = 6.0
 """Time after which all delayed messages have arrived."""
 _STORAGE = (Part.VOLUME, Part.STATE_DIRECTORY, Part.DISK)
@@ -46,7 +46,7 @@ class StretchedCluster:
         names = tuple(array.name for array in sites.arrays)
         self._nodes = {name: MultipathHost(f"node-{name[-1]}", name, (name,), sites, oracle) for name in names}
         self.hosts = [*self._nodes.values(), *(MultipathHost(f"host-{n[-1]}", n, names, sites, oracle) for n in names)]
-        self.operator = PairctlOperator(sites, oracle)
+        self.operator = CliOperator(sites, oracle)
         self.faults = PersistentFaults(sites, self.hosts)
         self._fencers = Fencers(self._nodes, oracle, sites.journal)
         self._pairs = sites.features.data_pairs
@@ -69,7 +69,7 @@ class StretchedCluster:
     # ------------------------------------------------------------------------------------------------ start and finish
 
     async def start(self) -> None:
-        """Create the pairs, start the hosts, and return as soon as pairctl reports the pairs as protected."""
+        """Create the pairs, start the hosts, and return as soon as pairvol reports the pairs as protected."""
         await asyncio.sleep(0.5)
         self._needs_operator = True
         await self._within(10.0, "the pairs could not be created", [self._create()])
@@ -115,7 +115,7 @@ class StretchedCluster:
             await asyncio.sleep(1.0)
 
     async def wait_until_protected(self, otherwise: str) -> None:
-        """Poll ``pairctl status``. The operator helps only after a command, a restore or a permitted data loss."""
+        """Poll ``pairvol status``. The operator helps only after a command, a restore or a permitted data loss."""
         began = self.sites.loop.time()
         while not await self.operator.is_protected(array := self._random.choice(self.sites.arrays)):
             waited = self.sites.loop.time() - began
@@ -307,7 +307,7 @@ class StretchedCluster:
             pairs = [pair for pair in self._pairs if name in ("group", pair)]
             await self._within(
                 STALL_FAILOVER_SECONDS,
-                f"pairctl takeover {name} succeeded at {array.name}, but hosts cannot write there",
+                f"pairvol pair takeover {name} succeeded at {array.name}, but hosts cannot write there",
                 [self._write_all(array.name, pairs)],
             )
 
@@ -348,13 +348,13 @@ class StretchedCluster:
         await asyncio.sleep(1.0)
         image = array.image()
         await asyncio.sleep(2.0)
-        kind = self._random.choice(("backup restored", "volume replaced", "state lost", "rebuilt", "reconfigured"))
+        kind = self._random.choice(("backup restored", "volume moved", "state lost", "rebuilt", "reconfigured"))
         self._journal.fault(f"array {kind}", array.name)
         self.sites.kill(array, power=kind != "reconfigured")
         self._needs_operator = True
         if kind == "backup restored":
             array.restore(image)
-        elif kind == "volume replaced":
+        elif kind == "volume moved":
             array.disk.volumes[DATA].restore(image.volumes[DATA])
             array.disk.volumes[DATA].volume_id = array.new_volume_id()
         elif kind == "reconfigured":
@@ -430,7 +430,7 @@ class StretchedCluster:
         array.start()
 
     async def _test_protection(self, fault: Fault) -> None:
-        """If pairctl reports the pairs as protected in spite of ``fault``, kill an array to test that claim."""
+        """If pairvol reports the pairs as protected in spite of ``fault``, kill an array to test that claim."""
         self.set_think_time(3.0)
         await asyncio.sleep(_DETECTION_SECONDS)
         victim = self._random.choice(self.sites.arrays) if fault.part is Part.WITNESS else fault.array

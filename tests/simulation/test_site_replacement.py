@@ -40,7 +40,7 @@ async def rebuild_machine(array: SimulatedArray) -> None:
 
 
 async def advised_commands(cluster: StretchedCluster, array: SimulatedArray) -> list[str]:
-    return re.findall(r"pairctl (resync \S+ --good [ps])", (await cluster.operator.run(array, "status")).text)
+    return re.findall(r"pairvol (resync \S+ --good [ps])", (await cluster.operator.run(array, "status")).text)
 
 
 @pytest.mark.parametrize("lost_role", [PairRole.P_VOL, pytest.param(PairRole.S_VOL, marks=pytest.mark.slow)])

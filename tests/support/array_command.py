@@ -21,9 +21,11 @@ def _without_privileges() -> None:
         ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, capability)
 
 
-def run(*arguments: str, module: str = "target") -> "subprocess.CompletedProcess[str]":
-    """Run ``module`` to completion and capture its output. Raises TimeoutError after 20 s."""
-    command = [sys.executable, "-m", module, *arguments]
+def run(
+    *arguments: str, command: Sequence[str] = ("serve",), module: str = "target"
+) -> "subprocess.CompletedProcess[str]":
+    """Run ``pairvol COMMAND``, or another ``module``, to completion and capture its output. Raises TimeoutError after 20 s."""
+    command = [sys.executable, "-m", module, *command, *arguments]
     with ThreadPoolExecutor(1) as thread:  # this thread may already run an event loop
         return subprocess.CompletedProcess(
             command, *thread.submit(asyncio.run, run_to_end(command, _TIMEOUT_SECONDS)).result()
@@ -38,7 +40,7 @@ def assert_user_error(arguments: Sequence[str], *parts: str) -> None:
 
 def assert_user_error_without_privileges(arguments: Sequence[str], *parts: str) -> None:
     """Do what :func:`assert_user_error` does, with an array that is subject to file modes and privileged ports."""
-    command = [sys.executable, "-m", "target", *arguments]
+    command = [sys.executable, "-m", "target", "serve", *arguments]
     result = subprocess.run(
         command, capture_output=True, text=True, timeout=_TIMEOUT_SECONDS, preexec_fn=_without_privileges
     )
@@ -48,7 +50,7 @@ def assert_user_error_without_privileges(arguments: Sequence[str], *parts: str) 
 def assert_refusal(status: int, output: str, errors: str, parts: Sequence[str]) -> None:
     lines = errors.splitlines()
     assert len(lines) == 1, errors
-    assert lines[0].startswith("pairvol-array: ")
+    assert lines[0].startswith("pairvol: ")
     for part in parts:
         assert part in lines[0]
     assert (status, output) == (2, "")

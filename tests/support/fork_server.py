@@ -1,6 +1,6 @@
 """A fork server, which starts ``python -m MODULE`` without the cost of importing pairvol again.
 
-Imports take half a second of CPU time in each array, shim and pairctl, and the default suite starts hundreds of them.
+Imports take half a second of CPU time in each ``pairvol`` process, and the default suite starts hundreds of them.
 The server imports everything once and forks for each command. The result is a real process with its own arguments,
 environment, signals and exit status. Unlike a new interpreter, it has all modules loaded, cannot read standard input,
 and shows the server's command line in /proc; a test for which that matters uses the fixture ``without_fork_server``.
@@ -24,12 +24,7 @@ from typing import Any, BinaryIO
 
 from scripts.harness.processes import ROOT, ProcessFailed, die_with_parent
 
-_PROGRAMS = (
-    "initiator_shim.__main__",
-    "initiator_shim.pairctl.__main__",
-    "target.cli.pairvol",
-    "target.replication.witness.embedded",
-)
+_PROGRAMS = ("target.replication.witness.embedded",)
 _LOADED_ON_DEMAND = ("target.cli.check", "target.management.setup.commands", "target.replication.witness.etcd")
 _MAX_REQUEST_BYTES = 1 << 18
 
@@ -153,6 +148,8 @@ class _ForkedProcess(asyncio.subprocess.Process):
 def _import_programs() -> None:
     gc.disable()
     importlib.import_module("target.cli.array").import_deferred_modules()
+    importlib.import_module("target.cli.main")
+    importlib.import_module("target.cli.table").load_commands()
     for name in _LOADED_ON_DEMAND + _PROGRAMS:
         importlib.import_module(name)
     for name in _PROGRAMS:

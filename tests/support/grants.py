@@ -8,8 +8,8 @@ _READ_FIRST_BLOCK = bytes((0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0))
 
 
 async def list_grants(site: ManagedSite, kind: str) -> list[JsonObject]:
-    """Return the entries of ``grant list`` that have this ``kind``."""
-    return [grant for grant in (await site.manage("grant list"))["grants"] if grant["kind"] == kind]
+    """Return the entries of ``site list --credentials`` that have this ``kind``."""
+    return [grant for grant in (await site.manage("site list --credentials"))["grants"] if grant["kind"] == kind]
 
 
 async def can_read(site: ManagedSite) -> bool:

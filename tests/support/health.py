@@ -1,11 +1,11 @@
 """A sample pair status and the health report for a single pair, for tests that have no array."""
 
-from initiator_shim.pairctl.health_view import format_health
 from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts
 from storage_model.health.report import Health
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from target.cli.health_view import format_health
 
 LINKED = StatusFlag.QUORUM | StatusFlag.LINK_UP | StatusFlag.CONFIGURED
 P_VOL = PairStatus(
@@ -31,7 +31,7 @@ def health_of(status: PairStatus) -> Health:
 
 
 def health_text(status: PairStatus) -> str:
-    """Return the output of ``pairctl health`` for :func:`health_of`."""
+    """Return the output of ``pairvol health`` for :func:`health_of`."""
     return "\n".join(format_health(health_of(status)))
 
 

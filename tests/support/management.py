@@ -10,7 +10,7 @@ from scripts.harness.managed_sites import run_module
 from scripts.harness.processes import Completed
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import JsonObject, ManagementRequest
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 
 TIMEOUT_SECONDS = 60.0
 
@@ -19,12 +19,12 @@ async def connect_admin(state_dir: Path) -> IscsiSession:
     """Log in on the admin socket of the array that runs on ``state_dir``."""
     isid = b"\x80" + secrets.token_bytes(5)
     return await IscsiSession.connect(
-        str(state_dir / ADMIN_SOCKET), 0, None, PAIRCTL_INITIATOR_NAME, isid, TIMEOUT_SECONDS
+        str(state_dir / ADMIN_SOCKET), 0, None, ADMIN_INITIATOR_NAME, isid, TIMEOUT_SECONDS
     )
 
 
 async def manage(state_dir: Path, command: str, /, **arguments: Any) -> JsonObject:
-    """Run a command without starting a ``pairctl`` process. Raises UserError or SessionError."""
+    """Run a command without starting a ``pairvol`` process. Raises UserError or SessionError."""
     session = await connect_admin(state_dir)
     try:
         return await run_command(session, ManagementRequest(command, arguments), TIMEOUT_SECONDS)
@@ -32,6 +32,6 @@ async def manage(state_dir: Path, command: str, /, **arguments: Any) -> JsonObje
         await session.logout()
 
 
-async def local_pairctl(state_dir: Path, *arguments: str) -> Completed:
-    """Run the ``pairctl`` program against the array that runs on ``state_dir``."""
-    return await run_module("initiator_shim.pairctl", "-a", str(state_dir), *arguments)
+async def local_cli(state_dir: Path, *arguments: str) -> Completed:
+    """Run the ``pairvol`` program against the array that runs on ``state_dir``."""
+    return await run_module("target", "-a", str(state_dir), *arguments)

@@ -1,4 +1,4 @@
-"""``pairvol-array``, except that a restore pauses after each write while the state directory has a file ``pause``."""
+"""``pairvol serve``, except that a restore pauses after each write while the state directory has a file ``pause``."""
 
 import logging
 import runpy

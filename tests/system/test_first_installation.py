@@ -48,7 +48,7 @@ async def start_etcd(stack: AsyncExitStack, machine: Namespace, etcd: str, autho
 
 
 def qemu_io(program: str, host: dict, site: str, command: str) -> list[str]:
-    """Return the command line for the first volume at ``site``. ``host`` is the result of ``pairctl host add``."""
+    """Return the command line for the first volume at ``site``. ``host`` is the result of ``pairvol host add``."""
     (paths,) = (each for each in host["sites"] if each["site"] == site)
     image = (
         f"driver=iscsi,transport=tcp,portal={ADDRESSES[site]},target={paths['target']},lun={paths['volumes'][0]['lun']},"
@@ -65,8 +65,7 @@ async def test_seven_commands_suffice_for_a_protected_volume(
 
     async def enter(site: str, *words: str) -> str:
         entered.append(f"{site}$ {' '.join(words)}")
-        module = {"pairvol": "target.cli.pairvol", "pairctl": "initiator_shim.pairctl"}.get(words[0])
-        program = (sys.executable, "-m", module) if module else words[:1]
+        program = (sys.executable, "-m", "target") if words[0] == "pairvol" else words[:1]
         return await machines[site].run("env", f"PAIRVOL_STATE_DIR={tmp_path / site}", *program, *words[1:])
 
     async with AsyncExitStack() as stack:
@@ -81,8 +80,8 @@ async def test_seven_commands_suffice_for_a_protected_volume(
             array = await Array(tmp_path, name=site, wrapper=wrapper).start()
             stack.push_async_callback(array.stop)
         await wait_until(lambda: " is up" in array.log, within=120, what="the link")
-        await enter("berlin", *"pairctl volume add db 100G --stretched --group shop".split())
-        host = json.loads(await enter("paris", *f"pairctl host add {HOST} --near berlin --volume db --json".split()))
+        await enter("berlin", *"pairvol volume add db 100G --active-active --group shop".split())
+        host = json.loads(await enter("paris", *f"pairvol host add {HOST} --near berlin --volume db --json".split()))
         await enter("witness", *qemu_io(qemu, host, "berlin", "write -P 0x5a 0 1M"))
         print(*entered, f"{len(entered)} commands", sep="\n")
         assert len(entered) <= MAX_COMMANDS
@@ -90,5 +89,5 @@ async def test_seven_commands_suffice_for_a_protected_volume(
         await machines["witness"].run(*qemu_io(qemu, host, "paris", "read -P 0x5a 0 1M"))
         host["chap"]["secret"] = "not the right one"
         await machines["witness"].run(*qemu_io(qemu, host, "paris", "read 0 1M"), status=1)
-        await enter("paris", "pairctl", "wait", "shop", "protected")
-        assert re.search("^certificate_file = .*link.crt", await enter("paris", "pairctl", "config", "show"), re.M)
+        await enter("paris", "pairvol", "wait", "shop", "protected")
+        assert re.search("^certificate_file = .*link.crt", await enter("paris", "pairvol", "config", "show"), re.M)

@@ -26,7 +26,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ForkServer]:
 
 
 async def test_forked_program_has_the_result_of_a_new_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:
-    commands = [[sys.executable, "-m", "target", option] for option in ("--help", "--no-such-option")]
+    commands = [[sys.executable, "-m", "target", "serve", option] for option in ("--help", "--no-such-option")]
     await run_to_end(commands[0], 60)  # starts the server before the environment changes
     monkeypatch.setenv("COLUMNS", "55")
     forked = [await run_to_end(command, 60) for command in commands]
@@ -51,7 +51,7 @@ async def test_forked_array_reports_its_signal_and_dies_with_the_server(server: 
 @pytest.mark.parametrize("has_started", [False, True])
 def test_loop_that_ends_before_its_program_leaves_no_pipe_open(server: ForkServer, has_started: bool) -> None:
     async def start() -> None:
-        command = sys.executable, "-m", "target", *ANY, "--volume", "1MiB"
+        command = sys.executable, "-m", "target", "serve", *ANY, "--volume", "1MiB"
         starting = asyncio.create_task(server.spawn(*command, cwd=processes.ROOT, stderr=asyncio.subprocess.PIPE))
         await asyncio.wait([starting], timeout=None if has_started else 0.01)
 

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pairctl.commands.table import COMMANDS
-from initiator_shim.pairctl.display import PairUnit, as_json
+from initiator_shim.pair_control.display import PairUnit, as_json
 from scripts.benchmark.report import CHART
 from storage_model.health.report import Kind
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
@@ -15,13 +14,14 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense_codes import AscAscq
+from target.cli.table import load_commands
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
 from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, draw_chart, regenerate
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
 
 ARCHITECTURE, WIRE_FORMATS = page("target/README.md"), page("storage_model/README.md")
-PAIRCTL = page("target/docs/pairctl.md")
+PAIRCTL = page("target/docs/commands.md")
 MAX_COLUMNS = 120
 _CODE = re.compile(r"`([^`]+)`")
 
@@ -132,13 +132,13 @@ def test_wire_formats_list_every_frame_type() -> None:
     assert sorted(", ".join(cells).split(", ")) == sorted(kind.name for kind in FrameType)
 
 
-def test_pairctl_reference_lists_every_command() -> None:
+def test_cli_reference_lists_every_command() -> None:
     rows = PAIRCTL.table("command", "CCI name", "effect")
     listed = {code.split()[0] for command, *_ in rows for code in _CODE.findall(command)}
-    assert listed == {command.name.split()[0] for command in COMMANDS}
+    assert listed == {command.name.split()[0] for command in load_commands()}
 
 
-def test_pairctl_reference_lists_every_json_key_once() -> None:
+def test_cli_reference_lists_every_json_key_once() -> None:
     status = PairStatus(
         PairRole.SMPL, PairState.SMPL, FenceLevel.DATA, StatusFlag.NONE,
         0, 0, 0, 0, 0, 0, "", "", "", None, "", "", "",

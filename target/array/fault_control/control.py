@@ -158,7 +158,7 @@ class Testbed:
     async def _grow(self, lun: int, size: str) -> None:
         unit, size_bytes = self.find_unit(lun), parse_size(size, "size")
         if unit.coordinator is not None:
-            raise UserError(f"LUN {lun} is shared with another array", fix="use pairctl volume grow")
+            raise UserError(f"LUN {lun} is shared with another array", fix="use pairvol volume grow")
         if size_bytes <= unit.volume.size_bytes or size_bytes % unit.block_length:
             raise UserError(
                 f"size {size}: a volume can only grow",

@@ -208,7 +208,7 @@ class SnapshotExports:
                 if (overlay := overlays.get(record.number)) is not None and overlay.used_bytes:
                     log.error(
                         "snapshot %s of volume %s: discarding the writes to its export, because snapshots need the"
-                        " space; the export fails until pairctl snapshot unexport",
+                        " space; the export fails until pairvol snapshot unexport",
                         record.name,
                         record.volume,
                     )
@@ -224,7 +224,7 @@ class SnapshotExports:
             if (record := exported.get(volume.lun)) and self.is_served(record):
                 raise UserError(
                     f"volume {volume.name}: LUN {volume.lun} belongs to an exported snapshot",
-                    fix=f"choose another LUN, or run pairctl snapshot unexport {record.scope} {record.name}",
+                    fix=f"choose another LUN, or run pairvol snapshot unexport {record.scope} {record.name}",
                 )
 
     def update(self) -> None:

@@ -23,7 +23,7 @@ def find_volumes(array: Array, name: str) -> list[str]:
     found = group if set(single) <= set(group) else single
     if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
         return found
-    hint = did_you_mean(name, _list_names(config)) or "; see pairctl volume list"
+    hint = did_you_mean(name, _list_names(config)) or "; see pairvol volume list"
     raise UserError(f"{config.site_name} serves no volume, pair or group {name[:40]}{hint}")
 
 
@@ -43,7 +43,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     records = [each for each in records if not each.state.is_deleted] or (records if may_be_deleted else [])
     records = [each for each in records if each.scope == name] or records
     if not records:
-        listing = f"; see pairctl snapshot list {name}" + ("" if array.peer is None else ", and check --site")
+        listing = f"; see pairvol snapshot list {name}" + ("" if array.peer is None else ", and check --site")
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
         raise UserError(f"{name} has no snapshot {snapshot[:40]} at {site}{hint}")
     if len({each.number for each in records}) > 1:
@@ -71,9 +71,9 @@ def _check_consistent(array: Array, volumes: Sequence[str]) -> None:
     for volume in volumes:
         unit = array.volumes[volume].unit
         if unit.is_restoring:
-            raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairctl snapshot list)")
+            raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairvol snapshot list)")
         if unit.offline is not None:
-            raise UserError(f"volume {volume} serves no host, and may not have its data yet", fix="see pairctl health")
+            raise UserError(f"volume {volume} serves no host, and may not have its data yet", fix="see pairvol health")
     if controls := array.volumes.list_controls(volumes):
         from target.array.snapshots.pairs import check_snapshot_point  # see import_deferred_modules
 

@@ -74,10 +74,10 @@ class RestoredPairs:
                     reason = refused.describe(replica.sites)
                     problem = f"pair {replica.identity.name} cannot be suspended for the restore: {reason}"
                     if refused.refusal not in _TRANSIENT_REFUSALS:
-                        raise UserError(problem, fix="see pairctl health") from None
+                        raise UserError(problem, fix="see pairvol health") from None
             if clock() > deadline:
                 problem = problem or f"pair {replica.identity.name} is resyncing"
-                raise UserError(problem, fix="repeat the command when it is in PAIR (see pairctl watch)")
+                raise UserError(problem, fix="repeat the command when it is in PAIR (see pairvol status --watch)")
             await sleep(POLL_SECONDS)
 
     async def _request(self, control: PairControl, verb: PairVerb, *, as_group: bool) -> None:
@@ -96,10 +96,10 @@ class RestoredPairs:
                 replica = control.replica
                 is_settled = replica.role is PairRole.SMPL or _is_suspended_p_vol(replica)
                 if not (is_settled and replica.has_nothing_prepared) or replica.group.is_partitioned:
-                    raise UserError(f"pair {name} is changing", fix="see pairctl health, and repeat the command")
+                    raise UserError(f"pair {name} is changing", fix="see pairvol health, and repeat the command")
                 if control.growth.target_bytes > replica.size_bytes:
                     raise UserError(
-                        f"pair {name} is growing", fix="repeat the command when pairctl volume grow has ended"
+                        f"pair {name} is growing", fix="repeat the command when pairvol volume grow has ended"
                     )
                 _check_usable(replica, can_swap=False)
             yield
@@ -135,7 +135,7 @@ class RestoredPairs:
                 if not (isinstance(error, PairRefused) and error.refusal in _TRANSIENT_REFUSALS):
                     name, sites = due[0].replica.identity.name, due[0].replica.sites
                     reason = error.describe(sites) if isinstance(error, PairRefused) else error
-                    log.warning("pair %s: resync after the restore refused: %s; see pairctl health", name, reason)
+                    log.warning("pair %s: resync after the restore refused: %s; see pairvol health", name, reason)
                     return
             await sleep(_RETRY_SECONDS)
 
@@ -156,7 +156,7 @@ class RestoredPairs:
         for replica in (each.replica for each in self.paired):
             name, peer, record = replica.identity.name, replica.identity.peer_serial, replica.record
             if not replica.is_connected:
-                raise UserError(f"pair {name}: {replica.sites.peer} is not connected", fix="see pairctl health")
+                raise UserError(f"pair {name}: {replica.sites.peer} is not connected", fix="see pairvol health")
             if not record.is_complete(peer) or peer in (*record.rolled_back, *record.disk_failed):
                 raise UserError(
                     f"pair {name}: the replica at {replica.sites.peer} is incomplete", fix="complete the restore"
@@ -187,7 +187,7 @@ class RestoredPairs:
                     if refused.refusal not in _TRANSIENT_REFUSALS or replica.peer.clock() > deadline:
                         problem = f"pair {replica.identity.name}: the resync did not start"
                         raise UserError(
-                            f"{problem}: {refused.describe(replica.sites)}", fix="see pairctl health"
+                            f"{problem}: {refused.describe(replica.sites)}", fix="see pairvol health"
                         ) from None
                     await sleep(POLL_SECONDS)
 
@@ -223,23 +223,26 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     if replica.role is PairRole.S_VOL and replica.state is not PairState.PAIR:
         raise UserError(
             f"pair {name} is suspended, and this site has its S-VOL",
-            fix=f"first resync it (see pairctl health) or, if {peer} is lost, run pairctl takeover {name} --force",
+            fix=f"first resync it (see pairvol health) or, if {peer} is lost, run pairvol pair takeover {name} --force",
         )
     if replica.role is PairRole.S_VOL:
         if not can_swap:
-            raise UserError(f"this site has the S-VOL of pair {name}", fix=f"first run pairctl takeover {name} here")
+            raise UserError(
+                f"this site has the S-VOL of pair {name}", fix=f"first run pairvol pair takeover {name} here"
+            )
     elif replica.record.is_s_vol_writable:
         raise UserError(
-            f"pair {name} has a writable S-VOL, whose changes would be lost", fix=f"first run pairctl resync {name}"
+            f"pair {name} has a writable S-VOL, whose changes would be lost",
+            fix=f"first run pairvol pair resync {name}",
         )
     elif case is AccessCase.P_VOL_FENCE_LEVEL:
         raise UserError(
             f"pair {name} is suspended, and its fence level blocks writes",
-            fix=f"first resync it or, if {peer} is lost, run pairctl takeover {name} --force",
+            fix=f"first resync it or, if {peer} is lost, run pairvol pair takeover {name} --force",
         )
     elif case not in (AccessCase.P_VOL, AccessCase.SMPL) or replica.current.data is not DataState.UP_TO_DATE:
         raise UserError(
-            f"the replica of pair {name} at this site is not current", fix="first repair it (see pairctl health)"
+            f"the replica of pair {name} at this site is not current", fix="first repair it (see pairvol health)"
         )
 
 

@@ -58,14 +58,14 @@ class Restore:
         await asyncio.wait([self.task, self.abandoned], return_when=asyncio.FIRST_COMPLETED)
         if self.abandoned.done():
             raise UserError(
-                f"{self.label} was not restored: its disk hangs, and was replaced", fix="see pairctl health"
+                f"{self.label} was not restored: its disk hangs, and was replaced", fix="see pairvol health"
             )
         self.task.result()
 
     def check_wanted(self) -> None:
         """Raise UserError after an abort. A cancellation would leave a write in flight, to land at any time."""
         if self.is_aborted:
-            raise UserError("an operator has aborted it", fix="see pairctl events")
+            raise UserError("an operator has aborted it", fix="see pairvol events")
 
 
 class Restores:
@@ -129,7 +129,7 @@ class Restores:
             if not (await asyncio.wait([restore.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
                 raise UserError(
                     f"{restore.label}: the restore still waits for the disk, and stops when that responds",
-                    fix="repeat the command then, or see pairctl health for the replacement of a replica's disk",
+                    fix="repeat the command then, or see pairvol health for the replacement of a replica's disk",
                 )
             if not restore.task.cancelled() and restore.task.exception() is None:
                 raise UserError(f"{restore.label}: the restore has just finished")
@@ -179,7 +179,7 @@ class Restores:
         if len({id(each.group) for each in restored}) > 1:
             raise UserError(
                 "the volumes of the snapshot are now in different groups",
-                fix="put them into one with pairctl volume set, or export the snapshot and copy its data",
+                fix="put them into one with pairvol volume set, or export the snapshot and copy its data",
             )
         controls = self._volumes.list_controls(self._volumes.keys())
         group = [each for each in controls if restored and each.group is restored[0].group]
@@ -189,20 +189,20 @@ class Restores:
         """Raise UserError if the state of a snapshot or of its volumes rules out a restore."""
         names, volumes = f"{records[0].scope} {records[0].name}", [record.volume for record in records]
         if records[0].kind is not SnapshotKind.USER:
-            raise UserError(f"{records[0].name} is a resync image, which only pairctl takeover --force restores")
+            raise UserError(f"{records[0].name} is a resync image, which only pairvol pair takeover --force restores")
         for record in records:
             if record.state is SnapshotState.INVALID:
-                release = f"to release the half-restored volumes, run pairctl snapshot delete {names} --force"
+                release = f"to release the half-restored volumes, run pairvol snapshot delete {names} --force"
                 raise UserError(
                     f"snapshot {record.name} of volume {record.volume} is invalid: {record.problem}",
-                    fix=release if record.is_restore_failed else f"to remove it, run pairctl snapshot delete {names}",
+                    fix=release if record.is_restore_failed else f"to remove it, run pairvol snapshot delete {names}",
                 )
             others = [each.records[0] for each in self.running.values() if record.volume in each.volumes]
             other = others[0] if others else self._snapshots.find_unfinished_restore(record.volume)
             if other is not None and other.number != record.number:
                 raise UserError(
                     f"volume {record.volume} is being restored to snapshot {other.name}",
-                    fix=f"first complete that with pairctl snapshot restore {other.scope} {other.name}",
+                    fix=f"first complete that with pairvol snapshot restore {other.scope} {other.name}",
                 )
         self._volumes.check_no_operation(volumes)
         for name in volumes:
@@ -223,13 +223,13 @@ class Restores:
             if any(unit.is_restoring for unit in units) and not await self._is_unchanged(restore):
                 failure = UserError(
                     f"{restore.label}: the restore failed: {cause.problem}; the volumes stay not ready",
-                    fix=cause.fix or f"fix the cause, and run pairctl snapshot restore {first.scope} {first.name}",
+                    fix=cause.fix or f"fix the cause, and run pairvol snapshot restore {first.scope} {first.name}",
                 )
                 log.error("%s", failure)
                 raise failure from None
             self._make_ready(restore)
             self._start_resync(pairs, pairs.to_resync)
-            fix = cause.fix or "see pairctl snapshot list and pairctl health"
+            fix = cause.fix or "see pairvol snapshot list and pairvol health"
             raise UserError(f"{restore.label} was not restored: {cause.problem}", fix=fix) from None
 
     async def _restore(

@@ -1,7 +1,7 @@
 """The administrator's account that ``pairvol init`` has created, as the catalog prescribes it. [IO]"""
 
 from storage_model.management.catalog import Catalog
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.management.setup.site_directory import ADMIN_SECRET
@@ -21,5 +21,5 @@ async def apply_admin(array: Array, reloader: Reloader, catalog: Catalog) -> Non
     await reloader.apply({})
     for connection in list(array.portal.logged_in):
         nexus = connection.nexus
-        if connection.local_user is None and nexus is not None and nexus.initiator_name == PAIRCTL_INITIATOR_NAME:
+        if connection.local_user is None and nexus is not None and nexus.initiator_name == ADMIN_INITIATOR_NAME:
             connection.drop("the administrator's secret has changed")

@@ -84,7 +84,7 @@ class CatalogChange:
         while (site := self._find_busy_site(subjects)) or not until():
             text = f"waiting for {site or self.context.site} to apply the change"
             if wait.idle_seconds > APPLY_SECONDS:
-                raise Unfinished(f"timed out {text}", fix="it completes by itself; see pairctl health")
+                raise Unfinished(f"timed out {text}", fix="it completes by itself; see pairvol health")
             await wait.pause(text)
 
     def _find_busy_site(self, subjects: tuple[str, ...]) -> str:
@@ -95,7 +95,7 @@ class CatalogChange:
             if self.peer.is_closed:
                 raise Unfinished(
                     f"the link to {self.peer.site} was lost during the command",
-                    fix="the command completes by itself when the link is up; see pairctl health",
+                    fix="the command completes by itself when the link is up; see pairvol health",
                 )
             progress.append(shared.peer_progress)
         for site, each in zip(self.sites, progress, strict=True):

@@ -2,7 +2,7 @@
 
 It runs a pass after each change of the catalog, at each connection to the peer, and at the start. A pass compares each
 subject with the array's state and takes the steps that are possible now, so an interrupted command completes by itself.
-A subject that fails does not hold up the others. ``pairctl health`` reports it, and later passes retry it.
+A subject that fails does not hold up the others. ``pairvol health`` reports it, and later passes retry it.
 
 A new volume takes these steps:
 
@@ -32,7 +32,7 @@ from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb, Refusal
 from storage_model.protocol.management import Failure
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_sense import SenseKey
 from storage_model.volume import VolumeError
 from target.array.array import Array
@@ -54,17 +54,17 @@ MIN_RETRY_SECONDS = 0.02
 MAX_RETRY_SECONDS = 2.0
 """While a subject is unfinished, the interval between passes doubles from the minimum to the maximum."""
 _EXCHANGE = "catalog"  # the subject of a failed exchange
-_NO_HOST = ITNexus(PAIRCTL_INITIATOR_NAME, bytes(6))
+_NO_HOST = ITNexus(ADMIN_INITIATOR_NAME, bytes(6))
 
 _Work = Callable[[], Awaitable[bool | None]]
 """The steps for one subject. The result is True if further steps wait for the pair or the peer. Raises UserError."""
 
 
 def _list_overridden(catalog: Catalog) -> Iterator[OverriddenValue]:
-    commands = {ADMIN: "grant rotate admin", WITNESS: "witness set URL"}
+    commands = {ADMIN: "site rekey admin", WITNESS: "witness set URL"}
     for entry, text in catalog.overridden.items():
         command = commands.get(entry, f"host {'add' if entry in catalog.hosts else 'remove'} {entry}")
-        yield OverriddenValue(entry, text, f"pairctl {command}")
+        yield OverriddenValue(entry, text, f"pairvol {command}")
 
 
 def _is_current_p_vol(control: PairControl) -> bool:
@@ -181,7 +181,7 @@ class Reconciler:
         elif volume.origin != origin:
             raise UserError(
                 f"{self._array.config.site_name} has another volume with this name",
-                fix=f"if its data is not needed, run pairctl volume remove {volume.name} there",
+                fix=f"if its data is not needed, run pairvol volume remove {volume.name} there",
             )
         if (control := volume.control) is None:
             return True  # offline, which health reports
@@ -276,7 +276,7 @@ class Reconciler:
         if removal.alone_at in ("", serial):  # the other site's removal has priority over this site's hosts
             volume.check_unreserved(removal.dead_hosts)
         if (control := volume.control) is None:
-            raise UserError("it is offline, so its pair cannot be deleted", fix="see pairctl health")
+            raise UserError("it is offline, so its pair cannot be deleted", fix="see pairvol health")
         if control.replica.role is not PairRole.SMPL or not control.replica.has_nothing_prepared:
             await self._delete_pair(volume, control, removal)
             return True
@@ -296,9 +296,9 @@ class Reconciler:
         losses = ["any writes that only this replica has"] if volume.has_served_alone else []
         losses += ["its snapshots"] if volume.has_snapshots else []
         condition = f"To remove it and give up {' and '.join(losses)} (its file stays), run at {site}"
-        choices = [(condition, f"pairctl volume remove {name} --force")]
+        choices = [(condition, f"pairvol volume remove {name} --force")]
         if not removal.is_kept_alone and volume.control is not None and _is_current_p_vol(volume.control):
-            keep = f"If {site} is to keep it as a local volume, run there", f"pairctl volume set {name} --local --force"
+            keep = f"If {site} is to keep it as a local volume, run there", f"pairvol volume set {name} --local --force"
             choices.insert(0, keep)
         self._choices[name_volume(name)] = tuple(choices)
         change = "made it a local volume" if removal.is_kept_alone else "removed it"
@@ -330,7 +330,7 @@ class Reconciler:
         successor = catalog.volumes.get(volume.name)
         if successor is not None and successor.removal is None:  # deleting the pair here could delete the successor's
             await volume.set_pending(Pending.REMOVE)
-            commands = f"pairctl volume set {volume.name} --local", successor.settings.format_set_command(volume.name)
+            commands = f"pairvol volume set {volume.name} --local", successor.settings.format_set_command(volume.name)
             self._peer_commands[name_volume(volume.name)] = " --force && ".join(commands)
             raise UserError("its pair was replaced after this site's backup was taken, so it needs a new replica")
         kept_at = catalog.kept.get(volume.name, ())

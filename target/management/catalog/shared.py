@@ -74,7 +74,7 @@ def _merge(ours: CatalogVersion, theirs: CatalogVersion) -> CatalogVersion:
     """Merge two versions, and note the values that this overrides."""
     merged, overridden = ours.merge(theirs), ours.describe_overridden(theirs)
     for entry, text in overridden.items():
-        log.warning("%s: both sites changed it while disconnected; overridden: %s; see pairctl health", entry, text)
+        log.warning("%s: both sites changed it while disconnected; overridden: %s; see pairvol health", entry, text)
     catalog = merged.catalog
     return _commit(merged, replace(catalog, overridden=catalog.overridden | overridden)) if overridden else merged
 

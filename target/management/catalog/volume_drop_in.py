@@ -15,7 +15,7 @@ from storage_model.errors import UserError
 from storage_model.management.catalog import Mode, VolumeSettings
 from storage_model.management.catalog_version import Change
 from storage_model.options.sizes import format_exact_size
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from target.array.array import Array
@@ -111,7 +111,7 @@ class VolumeDropIn:
     def require(self) -> VolumeConfig:
         """Return the volume's configuration. Raises UserError if there is no such volume."""
         if (volume := self.config) is None:
-            raise UserError(f"there is no volume {self.name}", fix="see pairctl volume list")
+            raise UserError(f"there is no volume {self.name}", fix="see pairvol volume list")
         return volume
 
     def list_reserving_hosts(self) -> list[str]:
@@ -123,7 +123,7 @@ class VolumeDropIn:
 
     def list_users(self) -> list[str]:
         """Return the hosts that are logged in, may see the volume, and have used or identified it."""
-        return sorted(set(self._array.list_initiators(self.require().lun)) - {PAIRCTL_INITIATOR_NAME})
+        return sorted(set(self._array.list_initiators(self.require().lun)) - {ADMIN_INITIATOR_NAME})
 
     # Creation
 
@@ -144,7 +144,7 @@ class VolumeDropIn:
         if not is_trusted and (path.parent not in directories or path.suffix != ".img" or await _exists(path)):
             raise UserError(
                 f"--peer-file {path} must be a new *.img file in a directory that already holds volumes",
-                fix=f"for any other path, first run pairctl volume add {self.name} SIZE --file PATH there, and then"
+                fix=f"for any other path, first run pairvol volume add {self.name} SIZE --file PATH there, and then"
                 " omit --peer-file",
             )
         volume_id = await access_store(path, partial(_probe_new_file, path, settings))
@@ -250,12 +250,12 @@ class VolumeDropIn:
         config = self._array.config
         for each in self._array.snapshots.list_records(volume=self.name):
             if each.kind is SnapshotKind.USER and each.state is SnapshotState.RESTORING:
-                raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairctl health")
+                raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
             if each.kind is SnapshotKind.USER and each.state is SnapshotState.VALID and not may_lose:
                 verb = "delete" if each.export is None else "unexport"
                 raise UserError(
                     f"volume {self.name} has snapshots at {config.site_name}",
-                    fix=f"delete them first, starting with: pairctl snapshot {verb} {each.scope} {each.name}"
+                    fix=f"delete them first, starting with: pairvol snapshot {verb} {each.scope} {each.name}"
                     f"{' --force' if each.export is None else ''} --site {config.site or config.serial}",
                 )
 
@@ -279,7 +279,7 @@ class VolumeDropIn:
             if _find_volume(new, self.name) is not None:
                 raise UserError(
                     f"volume {self.name} is also in {new.source}",
-                    fix="delete its sections there, run pairctl reload, and repeat the command",
+                    fix="delete its sections there, run pairvol config reload, and repeat the command",
                 )
             if self.name in array.volumes:
                 with suppress(StoreUnresponsive):  # the side files stay on a hung disk, like the volume's file
@@ -324,7 +324,7 @@ class VolumeDropIn:
 
 
 async def probe_file_data(path: Path, block_length: int) -> bool:
-    """Return whether a file or device that is not served has data, by the same test as ``pairctl create``."""
+    """Return whether a file or device that is not served has data, by the same test as ``pairvol cci paircreate``."""
 
     def open_existing() -> FileVolume | None:
         if not (is_block_device(path) or (path.exists() and path.stat().st_size)):

@@ -1,4 +1,4 @@
-"""Validation of the arguments of ``pairvol init``, ``join`` and ``token``, and their execution. [IO]"""
+"""Validation of the arguments of ``pairvol init``, ``join`` and ``site token``, and their execution. [IO]"""
 
 import argparse
 import asyncio
@@ -66,7 +66,7 @@ def _parse_files(texts: list[str]) -> dict[str, str]:
 def run_command(args: argparse.Namespace) -> JsonObject:
     """Run the command ``args.verb`` and return its result. Raises UserError or OSError."""
     state_dir = default_state_dir() if args.state_dir is None else Path(os.path.abspath(args.state_dir))
-    if args.verb == "token":
+    if args.verb == "site token":
         return commands.issue_token(state_dir)
     if args.verb == "init":
         target_name = None if args.target_name is None else check_iqn(args.target_name, "--target-name")

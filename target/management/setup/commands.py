@@ -1,4 +1,4 @@
-"""The commands ``pairvol init``, ``pairvol join`` and ``pairvol token``. [IO]
+"""The commands ``pairvol init``, ``pairvol join`` and ``pairvol site token``. [IO]
 
 Each can be repeated after a crash. ``site.toml`` is the commit point: a directory without it belongs to no site.
 """
@@ -70,16 +70,19 @@ class _Site:
         old_target = find_shared_target_name(old) if old else ""
         target = old_target if options.target_name is None else options.target_name
         self.document = site_document(options.name, self.serial, portal, http, target)
-        if old and self.link and not self.record.pending_token:  # pairctl may have changed the portals
+        if old and self.link and not self.record.pending_token:  # pairvol may have changed the portals
             if options.iscsi_port not in (None, split_address(portal_of(old)).port):
-                raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairctl portal set")
+                raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairvol site set --portal")
             if target != old_target:
                 raise UserError(
                     f"{options.name} has the target name {old['array']['iqn']}, which cannot change any more"
                 )
             self.document = old | {key: value for key, value in self.document.items() if key == "http"}
         if self.link and str(self.listen) != old_listen:
-            raise UserError(f"{options.name} has its link at {old_listen}", fix="to change that, run pairctl link move")
+            raise UserError(
+                f"{options.name} has its link at {old_listen}",
+                fix="to change that, run pairvol site set --link-address",
+            )
         if not is_stopped and (self.document != old or str(self.listen) != old_listen):
             raise UserError(
                 f"an array is running on {directory.state_dir}", fix="stop it to change its name or addresses"
@@ -157,10 +160,10 @@ def issue_token(state_dir: Path) -> JsonObject:
     site = drop_ins.get("site")
     if site is not None and "link" in drop_ins:
         peer = drop_ins["link"]["remote_copy"]["peer_site"]
-        raise UserError(f"{peer} has already joined", fix=f"if that site is lost, run pairctl site replace {peer}")
+        raise UserError(f"{peer} has already joined", fix=f"if that site is lost, run pairvol site replace {peer}")
     own = site and directory.load_certificate(site["array"]["serial"])
     if not site or not own or record.pending_token:
-        raise UserError(f"{state_dir} has no first site", fix="run pairvol token where you ran pairvol init")
+        raise UserError(f"{state_dir} has no first site", fix="run pairvol site token where you ran pairvol init")
     token = directory.issue_token(site, split_address(record.listen), own.certificate)
     return {"token": token.encode(), "expires_at": token.expires_at}
 
@@ -241,7 +244,7 @@ def _explain_unused_replacement(site: _Site, token: JoinToken, name: str) -> str
         return None
     return (
         f"This directory has the existing state of {name}, so nothing was replaced, and the token is used up. If its"
-        f" array starts, it resyncs with {token.issuer} as after any outage. To replace it instead, run pairctl site"
+        f" array starts, it resyncs with {token.issuer} as after any outage. To replace it instead, run pairvol site"
         f" replace {name} at {token.issuer} again, and join with an empty --state-dir."
     )
 
@@ -269,7 +272,7 @@ def _check_witness_unchanged(site: _Site, witness: Bundle) -> None:
     endpoints = witness.drop_ins["witness"]["witness"]["endpoints"]
     has_same_files = all(site.directory.read_secret(name) == data for name, data in witness.list_secrets())
     if witness.drop_ins["witness"] != site.drop_ins.get("witness") or not has_same_files:
-        fix = f"run pairctl witness set {' '.join(endpoints)}" if site.link else "stop the array first"
+        fix = f"run pairvol witness set {' '.join(endpoints)}" if site.link else "stop the array first"
         raise UserError(f"{site.document['array']['site']} has other witness settings", fix=f"to change them, {fix}")
 
 

@@ -17,7 +17,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Stored, encode_json
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.locations import LOCK_FILE
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.portals import DEFAULT_GROUP_TAG
 from target.configuration.schema import Document
 from target.management.setup.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
@@ -57,7 +57,7 @@ class IssuedToken(Stored, frozen=True):
 
     @property
     def name(self) -> str:
-        """The token's name in ``grant list``."""
+        """The token's name in ``site list --credentials``."""
         return self.digest[:8]
 
     def has_outage_ended(self, generation: int) -> bool:
@@ -231,4 +231,4 @@ def link_document(listen: str, peer: str, peer_site: str, peer_serial: str) -> D
 def admin_document() -> Document:
     """Return ``admin.toml``. Because this rule exists, an initiator that matches no rule cannot log in."""
     account = {"chap_user": ADMIN_USER, "chap_secret_file": f"secrets/{ADMIN_SECRET}"}
-    return {"access": [{"initiator": PAIRCTL_INITIATOR_NAME, "admin": True, **account}]}
+    return {"access": [{"initiator": ADMIN_INITIATOR_NAME, "admin": True, **account}]}

@@ -62,14 +62,14 @@ class JoinToken:
             pass
         raise UserError(
             "the join token is mistyped or incomplete",
-            fix=f"copy the whole word that starts with {_PREFIX} from the output of pairvol init, pairvol token or"
-            " pairctl site replace",
+            fix=f"copy the whole word that starts with {_PREFIX} from the output of pairvol init, pairvol site token or"
+            " pairvol site replace",
         )
 
 
 def renewal_hint(issuer: str, peer: str) -> str:
     """Return the instruction for getting a new token. ``peer`` is the issuer's second site, or "" if it has none."""
-    return f"for a new token, run at {issuer}: {f'pairctl site replace {peer}' if peer else 'pairvol token'}"
+    return f"for a new token, run at {issuer}: {f'pairvol site replace {peer}' if peer else 'pairvol site token'}"
 
 
 def certificate_fingerprint(der: bytes) -> bytes:

@@ -39,7 +39,7 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
     async with context.this_site():
         volume = next((each for each in context.reloader.config.volumes if each.name == name), None)
         if volume is None:
-            raise UserError(f"{context.site} has no volume {name[:40]!r}", fix="see pairctl volume list")
+            raise UserError(f"{context.site} has no volume {name[:40]!r}", fix="see pairvol volume list")
         doubt = _find_cause(array, name)
         await context.present(Plan() if doubt is None else await _plan(context, volume, doubt, request.same_data))
         if doubt is not None:
@@ -49,7 +49,7 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
                 await context.apply({})
     problem, served = str(_find_cause(array, name) or ""), array.volumes.get(name)
     if served is not None and served.control is not None and served.control.replica.is_rolled_back:
-        problem = "its replica needs a resync; see pairctl health"
+        problem = "its replica needs a resync; see pairvol health"
     return AcceptResult(name, context.site, array.units[volume.lun].identity.linux_wwid, problem)
 
 

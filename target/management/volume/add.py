@@ -117,8 +117,8 @@ def _parse_request(context: Context, request: VolumeAddRequest) -> VolumeSetting
     needs_pair = request.group or request.peer_file
     for is_invalid, message in (
         (size_bytes % block, f"size: {size_bytes} bytes are not a whole number of {block}-byte blocks"),
-        (request.fence is not None and mode is not Mode.REPLICATED, "--fence requires --replicated"),
-        (mode is Mode.LOCAL and needs_pair, "--group and --peer-file require --stretched or --replicated"),
+        (request.fence is not None and mode is not Mode.REPLICATED, "--fence requires --active-passive"),
+        (mode is Mode.LOCAL and needs_pair, "--group and --peer-file require --active-active or --active-passive"),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
         (files and not context.is_local, "--file and --peer-file work only on the array's machine"),
         (request.wwid is not None and request.file is None, "--wwid requires --file, which has the disk's data"),
@@ -143,7 +143,7 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
         return
     name, where = request.name, f"volume {request.name} exists at {site.facts.name}"
     if volume.is_offline:
-        raise UserError(f"{where}, but is offline", fix="see pairctl health")
+        raise UserError(f"{where}, but is offline", fix="see pairvol health")
     found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
     wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
@@ -153,9 +153,9 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
             continue
         fix = "repeat the original options"
         if key == "size" and settings.size_bytes > volume.settings.size_bytes:
-            fix = f"run pairctl volume grow {name} {format_exact_size(settings.size_bytes)}"
+            fix = f"run pairvol volume grow {name} {format_exact_size(settings.size_bytes)}"
         elif key in ("mode", "group", "fence"):
-            fix = "change that with pairctl volume set"
+            fix = "change that with pairvol volume set"
         raise UserError(f"{where} with {key} {value}, not {wanted[key]}", fix=f"{fix}, or choose another name")
 
 
@@ -269,7 +269,7 @@ def check_not_in_catalog(change: CatalogChange, name: str) -> None:
         peer = change.context.array.config.peer_site_name
         raise UserError(
             f"an earlier command for volume {name} has not completed at both sites",
-            fix=f"choose another name, or wait until {peer} is connected and pairctl health lists no pending change",
+            fix=f"choose another name, or wait until {peer} is connected and pairvol health lists no pending change",
         )
 
 
@@ -287,7 +287,7 @@ async def plan_addition(
         check_not_in_catalog(change, name)
     if paired_count:
         if known is None and sum(volume.has_pair for _, volume in replicas) < 2:
-            raise UserError(f"only one site has pair {name} in its configuration", fix="see pairctl health")
+            raise UserError(f"only one site has pair {name} in its configuration", fix="see pairvol health")
         return None
     check_names(context, sites, name, settings)
     physical = next((volume.settings.physical for _, volume in replicas), None)
@@ -355,14 +355,14 @@ def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings
     """Plan to make an existing volume a replica. Raises UserError."""
     where, source = f"volume {name} at {site.facts.name}", site.facts.source
     if volume.has_pair and not volume.has_managed_pair:
-        raise UserError(f"{where} has a pair in {source}", fix=f"run pairctl create {name}")
+        raise UserError(f"{where} has a pair in {source}", fix=f"run pairvol cci paircreate {name}")
     if volume.is_offline:
-        raise UserError(f"{where} is offline", fix="see pairctl health")
+        raise UserError(f"{where} is offline", fix="see pairvol health")
     if len({(each.block, each.is_thin, each.is_quorum) for each in (volume.settings, settings)}) > 1:
         problem = f"{where} has another block size, provisioning or quorum setting"
-        raise UserError(problem, fix=f"if its data is not needed, first run pairctl volume remove {name} there")
+        raise UserError(problem, fix=f"if its data is not needed, first run pairvol volume remove {name} there")
     if volume.pending is Pending.REMOVE:
-        raise UserError(f"the removal of {where} was interrupted", fix=f"first run pairctl volume remove {name} there")
+        raise UserError(f"the removal of {where} was interrupted", fix=f"first run pairvol volume remove {name} there")
     if volume.reserved_by and volume.has_pair:
         raise UserError(
             f"{where} is reserved or registered by {', '.join(volume.reserved_by)}", fix="stop the cluster that uses it"
@@ -391,7 +391,7 @@ def _choose_source(
             fix = f"create {name} --overwrite at the site whose data you want to keep"
         raise UserError(
             f"volume {name} has data at both sites, and pairing would overwrite one of them",
-            fix=f"run pairctl {fix}, and then repeat this command",
+            fix=f"run pairvol {fix}, and then repeat this command",
         )
     used = [site for site, volume in replicas if volume.used_by]
     candidates = with_data or used or [site for site, _ in replicas] or sites
@@ -420,7 +420,7 @@ def check_group_site(site: InspectedSite | None, source: InspectedSite, name: st
         raise UserError(
             f"volume {name} is at {source.facts.name}, but the P-VOLs of group {settings.group} are at"
             f" {site.facts.name}",
-            fix=f"choose another --group, or first run pairctl takeover {settings.group} at {source.facts.name}",
+            fix=f"choose another --group, or first run pairvol pair takeover {settings.group} at {source.facts.name}",
         )
 
 
@@ -470,7 +470,7 @@ def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[
         return [(volume.settings, volume.pending, volume.is_paired) for _, volume in list_replicas(sites)]
 
     if not (replicas := list_replicas(after)):
-        raise UserError(f"volume {name} has been removed by a reload", fix="see pairctl events")
+        raise UserError(f"volume {name} has been removed by a reload", fix="see pairvol events")
     sites = (VolumeAtSite(site.facts.name, each.settings.lun, each.location, each.urls) for site, each in replicas)
     summary = asdict(summarize_volume(name, replicas[0][1]))
     return VolumeResult(**summary, is_changed=extract(before) != extract(after), sites=tuple(sites))
@@ -498,18 +498,18 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
     """Return why the pair is not protected yet, or "", and how many seconds it is worth waiting for that to change."""
     config, protection = context.array.config, replica.protection
     if not replica.is_connected:
-        return f"not replicated, because {config.peer_site_name} is not connected; see pairctl health", 0.0
+        return f"not replicated, because {config.peer_site_name} is not connected; see pairvol health", 0.0
     if replica.state is PairState.SMPL:
-        return "not replicated, because another command has deleted the pair; see pairctl health", 0.0
+        return "not replicated, because another command has deleted the pair; see pairvol health", 0.0
     if replica.state is PairState.PSUS:
-        return f"not replicated, because the pair is split; run pairctl resync {replica.identity.name}", 0.0
+        return f"not replicated, because the pair is split; run pairvol pair resync {replica.identity.name}", 0.0
     if replica.state is not PairState.PAIR:
-        return "not replicated, because an error has suspended the pair; see pairctl health", SETTLE_SECONDS
+        return "not replicated, because an error has suspended the pair; see pairvol health", SETTLE_SECONDS
     if protection in (Protection.PROTECTED, Protection.NONE):
         return "", 0.0
     if config.witness is None:
-        return "no automatic failover, because there is no witness; run pairctl witness set URL", 0.0
+        return "no automatic failover, because there is no witness; run pairvol witness set URL", 0.0
     reason = protection.describe(config.peer_site_name, config.site_name)
     needs_witness = protection in (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER)
     seconds = WITNESS_SECONDS if needs_witness else SETTLE_SECONDS
-    return f"no automatic failover, because {reason}; see pairctl health", seconds
+    return f"no automatic failover, because {reason}; see pairvol health", seconds

@@ -162,7 +162,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
 
 @step("volume.probe", is_read_only=True)
 async def probe_data(context: Context, request: VolumeRequest) -> bool:
-    """Return whether the online volume has data, by the same test as ``pairctl create``."""
+    """Return whether the online volume has data, by the same test as ``pairvol cci paircreate``."""
     volume = context.array.volumes[request.name]
     await volume.check_responds()
     return await has_data(volume.store)

@@ -95,7 +95,7 @@ def _check_serves_alone(context: Context, volume: VolumeDropIn) -> None:
         raise UserError(
             f"{context.array.config.peer_site_name} is not connected, and {context.site} does not serve volume"
             f" {volume.name} alone, so nothing was changed",
-            fix="see pairctl health",
+            fix="see pairvol health",
         )
 
 
@@ -162,7 +162,7 @@ async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size
             raise UserError(f"{pending}: {problem}")
         is_progressing = local.is_progressing and peer.is_progressing
         if not is_progressing and wait.idle_seconds > SUSPENDED_TIMEOUT_SECONDS:
-            raise UserError(f"{pending}: pair {pair} grows after its resync", fix="see pairctl health")
+            raise UserError(f"{pending}: pair {pair} grows after its resync", fix="see pairvol health")
         done = max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
         copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
         waiting = f"waiting for the resync of pair {pair}, which is in {control.replica.state.name}"
@@ -173,7 +173,7 @@ def _require_volume(context: Context, request: _SizeRequest) -> VolumeDropIn:
     """Return the volume of ``request``. Raises UserError unless hosts can use it."""
     pair = next((each for each in context.reloader.config.pairs if each.name == request.pair), None)
     if request.pair and pair is None:
-        raise UserError(f"pair {request.pair} is not configured at {context.site}", fix="see pairctl health")
+        raise UserError(f"pair {request.pair} is not configured at {context.site}", fix="see pairvol health")
     volume = open_volume(context, request.name if pair is None else pair.volume)
     volume.require()
     context.array.volumes.require(volume.name)
@@ -232,5 +232,5 @@ def _check_needs_no_repair(control: PairControl) -> None:
         if is_suspended and build_pair_status(replica).flags & _NEEDS_OPERATOR:
             raise UserError(
                 f"pair {name} is suspended and needs a repair, so nothing was changed",
-                fix="see pairctl health, and repeat the command after the resync",
+                fix="see pairvol health, and repeat the command after the resync",
             )

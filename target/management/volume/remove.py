@@ -62,7 +62,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         replicas = list_replicas(sites[:1]) if is_local else [each for each in list_replicas(sites) if each[1].has_pair]
         if not (replicas or entry or sites[0].facts.was_removed):
             guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
-            raise UserError(f"there is no volume {name} at {context.site}{guess or '; see pairctl volume list'}")
+            raise UserError(f"there is no volume {name} at {context.site}{guess or '; see pairvol volume list'}")
         await _check_disks(replicas, name)
         plan, dead_hosts = Plan(), list_dead_hosts(sites, name, replicas)
         for site, each in replicas:
@@ -90,12 +90,12 @@ def _check_managed(site: InspectedSite, volume: VolumeFacts, name: str, *, shoul
     if not (volume.has_managed_pair if volume.has_pair else volume.is_managed) or (
         should_erase and not volume.is_managed
     ):
-        first = "delete its pair with pairctl delete, " if volume.is_paired else ""
+        first = "delete its pair with pairvol cci pairsplit -S, " if volume.is_paired else ""
         raise UserError(
-            f"{where} is defined in {source}", fix=f"{first}delete its sections there, and run pairctl reload"
+            f"{where} is defined in {source}", fix=f"{first}delete its sections there, and run pairvol config reload"
         )
     if volume.is_offline and volume.has_pair:
-        raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairctl health")
+        raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairvol health")
 
 
 async def _check_disks(replicas: Sequence[tuple[InspectedSite, VolumeFacts]], name: str) -> None:
@@ -112,11 +112,11 @@ async def check_disk(context: Context, request: VolumeRequest) -> None:
         if (volume := array.volumes.get(request.name)) is not None:  # an earlier removal may have hidden it
             await volume.check_responds()
     except StoreUnresponsive:
-        command = f"pairctl volume replace {request.name} --site {array.config.site or array.config.serial}"
+        command = f"pairvol volume move {request.name} --site {array.config.site or array.config.serial}"
         is_connected = array.peer is not None and array.peer.rpc is not None
         raise UserError(
             f"volume {request.name}: disk I/O is stalled at {context.site}, so its pair cannot be deleted",
-            fix=f"repair the disk, or first run {command}" if is_connected else "see pairctl health",
+            fix=f"repair the disk, or first run {command}" if is_connected else "see pairvol health",
         ) from None
 
 
@@ -216,7 +216,7 @@ async def _unpair(
     if (entry := change.catalog.volumes.get(name)) is not None and entry.removal is None:
         raise UserError(
             f"the primary replica of {name} has moved or failed during the command, so nothing was changed",
-            fix="see pairctl health",
+            fix="see pairvol health",
         )
 
 
@@ -230,7 +230,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
         before = await inspect_sites(change.sites, name)
         replicas = list_replicas(before)
         if not (replicas if request.mode is not Mode.LOCAL else before[0].facts.volume):
-            raise UserError(f"there is no volume {name} at {context.site}", fix="see pairctl volume list")
+            raise UserError(f"there is no volume {name} at {context.site}", fix="see pairvol volume list")
         volume = replicas[0][1]
         settings = _merge_settings(volume.settings, request)
         if settings.mode is Mode.LOCAL and volume.has_pair:
@@ -250,10 +250,10 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
 def _merge_settings(settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
     mode = request.mode or settings.mode
     if request.fence is not None and mode is not Mode.REPLICATED:
-        raise UserError("--fence requires --replicated")
+        raise UserError("--fence requires --active-passive")
     if mode is Mode.LOCAL:
         if request.group is not None:
-            raise UserError("--group requires --stretched or --replicated")
+            raise UserError("--group requires --active-active or --active-passive")
         return replace(settings, mode=mode, group="", fence="never")
     group = check_name(settings.group or request.name if request.group is None else request.group, "--group")
     fence = request.fence or settings.fence if mode is Mode.REPLICATED else "never"
@@ -266,7 +266,7 @@ def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
     if volume.role is PairRole.S_VOL or not volume.is_current:
         raise UserError(
             f"volume {name} at {site.facts.name} is not the primary replica with all data",
-            fix=f"run the command at the other site, or first run pairctl takeover {volume.settings.group} here",
+            fix=f"run the command at the other site, or first run pairvol pair takeover {volume.settings.group} here",
         )
 
 
@@ -275,12 +275,12 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
     (here, own), *others = replicas
     _check_source(here, own, name)
     if (earlier := _find_imposed_removal(change.context, name)) is not None and earlier.is_kept_alone:
-        raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairctl health")
+        raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairvol health")
     control = open_volume(change.context, name).control
     if change.absent_site and control is not None and control.replica.is_failover_ready:
         raise UserError(
             f"{change.absent_site} is not connected and may still take over volume {name}, so nothing was changed",
-            fix="repeat the command when the tiebreak is decided; see pairctl health",
+            fix="repeat the command when the tiebreak is decided; see pairvol health",
         )
     await _check_disks(replicas, name)
     dead_hosts = list_dead_hosts(sites, name, replicas)
@@ -321,7 +321,7 @@ async def _replicate_again(
         sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL),
     )
     if len(replicas) < 2 or not all(volume.is_paired for _, volume in replicas):
-        raise UserError(f"volume {name} is not paired at both sites", fix="see pairctl health")
+        raise UserError(f"volume {name} is not paired at both sites", fix="see pairvol health")
     (source, p_vol), (target, s_vol) = replicas
     _check_source(source, p_vol, name)
     _check_managed(target, s_vol, name)

@@ -1,4 +1,4 @@
-"""The command ``volume replace``, which gives one site's replica a new backing store and resyncs it. [IO]
+"""The command ``volume move``, which gives one site's replica a new backing store and resyncs it. [IO]
 
 The replica is durably marked as rolled back before its store changes, so it serves no host and is no resync source
 after a crash at any point. The drop-in is written next, and the resync starts last.
@@ -126,7 +126,7 @@ async def replace_store(context: Context, request: _Order) -> ReplaceResult:
     move, config = await _plan_move(context, request), context.reloader.config
     for loss in set(move.plan.losses) - set(request.accepted):
         if loss.kind is not LossKind.REDUNDANCY:  # a resync may have ended since the plan
-            raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairctl health")
+            raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairvol health")
     volume, path, control = move.volume, move.path, _find_control(context, request.pair)
     if move.is_done:
         assert control is not None and volume.file is not None
@@ -154,10 +154,10 @@ async def check_source(context: Context, request: _PairRequest) -> str:
     replica = _require_control(context, request.pair).replica
     if context.array.volumes.require(replica.identity.volume_name).unit.is_restoring:
         raise UserError(
-            "the only other replica is being restored; nothing was changed", fix="see pairctl snapshot list"
+            "the only other replica is being restored; nothing was changed", fix="see pairvol snapshot list"
         )
     if problem := find_source_problem(replica, accepts_stale=True):
-        raise UserError(f"the only other replica {problem}; nothing was changed", fix="see pairctl health")
+        raise UserError(f"the only other replica {problem}; nothing was changed", fix="see pairvol health")
     return find_source_problem(replica, accepts_stale=False)
 
 
@@ -173,7 +173,7 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
         return volumes[pairs[name].volume], pairs[name]
     if name in volumes:
         raise UserError(f"volume {name} is not replicated, so it has no second copy to rebuild from")
-    raise UserError(f"{config.site_name} has no volume {name[:40]!r}", fix="see pairctl volume list")
+    raise UserError(f"{config.site_name} has no volume {name[:40]!r}", fix="see pairvol volume list")
 
 
 def _find_control(context: Context, pair: str) -> PairControl | None:
@@ -183,7 +183,7 @@ def _find_control(context: Context, pair: str) -> PairControl | None:
 def _require_control(context: Context, pair: str) -> PairControl:
     if (control := _find_control(context, pair)) is None:
         site = context.array.config.site_name
-        raise UserError(f"pair {pair} is offline or missing at {site}", fix="see pairctl health there for the cause")
+        raise UserError(f"pair {pair} is offline or missing at {site}", fix="see pairvol health there for the cause")
     return control
 
 
@@ -195,13 +195,13 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
     if order.file is not None and not context.is_local:
         raise _refuse_file(site)
     if (pair := next((each for each in config.pairs if each.name == name), None)) is None:
-        raise UserError(f"pair {name} is not configured", fix="see pairctl volume list")
+        raise UserError(f"pair {name} is not configured", fix="see pairvol volume list")
     volume = next(each for each in (*array.config.volumes, *config.volumes) if each.name == pair.volume)
     control, offline = _find_control(context, name), array.units[volume.lun].offline
     status = control.status() if control is not None else None if offline is None else offline.status
     if status is None or status.state is PairState.SMPL:
         raise UserError(
-            f"pair {name} has not been created, so there is no second copy", fix=f"run pairctl create {name}"
+            f"pair {name} has not been created, so there is no second copy", fix=f"run pairvol cci paircreate {name}"
         )
     old, path = find_path(config, volume), None if order.file is None else Path(order.file)
     size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
@@ -395,7 +395,7 @@ async def _switch(context: Context, move: _Move) -> None:
         if (successor := _find_control(context, pair.name)) is None:
             raise UserError(
                 f"volume {volume.name} has its new file, but stays offline",
-                fix=f"see pairctl health. If another volume of group {pair.group} is lost too, replace that one next",
+                fix=f"see pairvol health. If another volume of group {pair.group} is lost too, replace that one next",
             )
         if control is not None:
             await array.restores.abandon(volume.name)
@@ -418,7 +418,7 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
                 if control.replica.state is PairState.PAIR:
                     return control
                 problem = f"pair {name} was suspended before the copy ended"
-                raise UserError(problem, fix="see pairctl health for the cause")
+                raise UserError(problem, fix="see pairvol health for the cause")
         done = f", {status.copy_percent}% done" if is_copying and status.is_progress_known else ""
         await wait.pause(f"{name}: copying{done}", has_advanced=is_copying)
 
@@ -430,5 +430,5 @@ async def _arm(control: PairControl) -> None:
         name = control.replica.identity.name
         raise UserError(
             f"the quorum disk is rebuilt but not armed: {refused.describe(control.replica.sites)}",
-            fix=f"run pairctl split {name}",
+            fix=f"run pairvol pair split {name}",
         ) from None

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: rule_files: [alerts.yml]. The metrics come from pairvol-array --http.
+# Alert rules for Prometheus: rule_files: [alerts.yml]. The metrics come from pairvol serve --http.
 groups:
   - name: pairvol
     rules:
@@ -14,40 +14,40 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Array {{ $labels.instance }} reports that hosts are refused"
-          description: "Run pairctl health for the cause and the recovery command."
+          description: "Run pairvol health for the cause and the recovery command."
       - alert: PairvolAtRisk
         expr: pairvol_health_level == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Array {{ $labels.instance }} serves hosts, but is at risk"
-          description: "Run pairctl health for the cause and the recovery command."
+          description: "Run pairvol health for the cause and the recovery command."
       - alert: PairvolLinkDown
         expr: pairvol_link_up == 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "Replication link from {{ $labels.instance }} to array {{ $labels.peer }} is down"
-          description: "Depending on the fence level, writes are not replicated or are blocked. Run pairctl status."
+          description: "Depending on the fence level, writes are not replicated or are blocked. Run pairvol status."
       - alert: PairvolPairSuspended
         expr: pairvol_pair_state{state="PSUE"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Pair {{ $labels.pair }} is suspended after an error (PSUE) and is not replicating"
-          description: "Run pairctl status for the cause and the recovery command."
+          description: "Run pairvol status for the cause and the recovery command."
       - alert: PairvolReplicaNeedsOperator
         expr: pairvol_pair_trouble{kind=~"split_brain|rolled_back|disk_failed"} == 1
         labels: {severity: critical}
         annotations:
           summary: "Pair {{ $labels.pair }} at {{ $labels.instance }}: {{ $labels.kind }}"
-          description: "Choose the resync source with pairctl resync --good. pairctl status shows the command."
+          description: "Choose the resync source with pairvol pair resync --good. pairvol status shows the command."
       - alert: PairvolDataDamaged
         expr: pairvol_pair_trouble{kind=~"unreadable|mismatches"} == 1
         labels: {severity: critical}
         annotations:
           summary: "Pair {{ $labels.pair }} has damaged blocks: {{ $labels.kind }}"
-          description: "pairctl status names the blocks and the repair."
+          description: "pairvol status names the blocks and the repair."
       - alert: PairvolCopyStandsStill
         expr: pairvol_pair_state{state="COPY"} == 1 and on (instance, pair) delta(pairvol_pair_differing_bytes[10m]) >= 0
         for: 10m
@@ -60,14 +60,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Stretched pair {{ $labels.pair }} would not survive the loss of a site"
-          description: "Run pairctl status for the reason."
+          description: "Run pairvol status for the reason."
       - alert: PairvolWitnessUnusable
         expr: pairvol_witness_usable == 0 and on (instance) pairvol_pair_stretched == 1
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "Array {{ $labels.instance }} cannot use the witness"
-          description: "Host I/O may stop if the peer is lost. Run pairctl status on this array for the cause."
+          description: "Host I/O may stop if the peer is lost. Run pairvol status on this array for the cause."
       - alert: PairvolWitnessEndpointDown
         expr: pairvol_witness_endpoint_up == 0
         for: 5m
@@ -80,29 +80,29 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Array {{ $labels.instance }} or its peer has a disk problem: {{ $labels.kind }}"
-          description: "pairctl health names the site and the volumes."
+          description: "pairvol health names the site and the volumes."
       - alert: PairvolLowSpace
         expr: pairvol_health_findings{kind="low_space"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Array {{ $labels.instance }} or its peer is running out of space"
-          description: "pairctl health names the site and the file system."
+          description: "pairvol health names the site and the file system."
       - alert: PairvolSnapshotInvalid
         expr: pairvol_snapshot_valid{kind="user"} == 0
         labels: {severity: warning}
         annotations:
           summary: "Snapshot {{ $labels.snapshot }} of {{ $labels.scope }} at {{ $labels.instance }} is invalid"
-          description: "Its data is lost; the volume is unaffected. pairctl health gives the cause and the command."
+          description: "Its data is lost; the volume is unaffected. pairvol health gives the cause and the command."
       - alert: PairvolResyncImageDropped
         expr: pairvol_health_findings{kind="resync_image_dropped"} > 0
         labels: {severity: critical}
         annotations:
           summary: "Array {{ $labels.instance }} or its peer has no consistent copy during a resync"
-          description: "Keep the source site running until the pair is in PAIR. pairctl health gives the cause."
+          description: "Keep the source site running until the pair is in PAIR. pairvol health gives the cause."
       - alert: PairvolCertificateExpiring
         expr: pairvol_health_findings{kind="certificate"} > 0
         labels: {severity: warning}
         annotations:
           summary: "A certificate of array {{ $labels.instance }}, its peer or the witness expires within 30 days"
-          description: "pairctl health names the certificate and the command that renews it."
+          description: "pairvol health names the certificate and the command that renews it."

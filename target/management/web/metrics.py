@@ -66,7 +66,7 @@ _PROBLEM_KINDS = (
     "unreadable",
     "mismatches",
 )
-"""The values of the ``kind`` label of ``pairvol_pair_trouble``; each is a key of ``pairctl --json``."""
+"""The values of the ``kind`` label of ``pairvol_pair_trouble``; each is a key of ``pairvol --json``."""
 
 
 def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) -> bytes:
@@ -79,11 +79,11 @@ def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) 
 def _collect_health(health: Health) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "pairvol_health_level",
-        "0 healthy, 1 at risk, 2 no service: the exit status of pairctl health.",
+        "0 healthy, 1 at risk, 2 no service: the exit status of pairvol health.",
         health.level.number,
     )
     findings = GaugeMetricFamily(
-        "pairvol_health_findings", "Findings of pairctl health, for both sites, by kind.", labels=["kind"]
+        "pairvol_health_findings", "Findings of pairvol health, for both sites, by kind.", labels=["kind"]
     )
     counts = Counter(finding.kind for finding in health.findings)
     for kind in Kind:

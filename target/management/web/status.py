@@ -12,14 +12,14 @@ _UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
 
 
 def report_array(array: Array) -> dict[str, Any]:
-    """Return all volumes and sessions of the array, in the form of ``pairctl array --json`` without the health."""
+    """Return all volumes and sessions of the array, in the form of ``pairvol status -v --json`` without the health."""
     return {key: value for key, value in array.report(_UNRESTRICTED_NEXUS).as_json().items() if key != "health"}
 
 
 def build_status(array: Array) -> dict[str, Any]:
     """Return the status as a JSON object.
 
-    ``link`` is null without a peer; pairs have the keys of ``pairctl --json``.
+    ``link`` is null without a peer; pairs have the keys of ``pairvol --json``.
     """
     pairs = [
         {"lun": lun, **pair_as_json(status)}

@@ -322,8 +322,9 @@ class Handshake:
         replica.peer.on_diverged(peer_epoch.epoch)
         log.error(
             "pair %s: split brain: both arrays changed the pair independently (local epoch %d, peer epoch %d);"
-            " replication is stopped. Run pairctl delete --force at an array that has the pair (the data is kept, the"
-            " reservations are not), then pairctl create --overwrite at the array with the good data",
+            " replication is stopped. Run pairvol cci pairsplit -S --force at an array that has the pair"
+            " (the data is kept, the"
+            " reservations are not), then pairvol cci paircreate --overwrite at the array with the good data",
             replica.identity.name,
             local_epoch.epoch,
             peer_epoch.epoch,

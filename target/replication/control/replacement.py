@@ -122,7 +122,7 @@ class Replacement:
             for name, replica in group.replicas.items():
                 if replica.role is not PairRole.SMPL:
                     side = _side_of(replica).name[0].lower()
-                    commands[f"pairctl resync {group.name or name} --good {side}{force}"] = None
+                    commands[f"pairvol pair resync {group.name or name} --good {side}{force}"] = None
         return tuple(commands)
 
     async def before_resync(self, control: PairControl, request: PairRequest) -> None:
@@ -236,12 +236,13 @@ class Replacement:
         if not (self._peer.controls or self._peer.offline_pairs):
             name = self._sites.peer_site or self._sites.peer_serial
             return (
-                f"{self._sites.peer} has removed or replaced this site; to use it alone, run pairctl site remove {name}"
+                f"{self._sites.peer} has removed or replaced this site; to use it alone, run pairvol site remove {name}"
                 " --force"
             )
         return (
             f"{self._sites.of(self._serials[1])} has replaced this array with a new one, so the replicas here are stale"
-            " and reject host I/O; stop this array. To read its data under new WWIDs first, run pairctl delete NAME"
+            " and reject host I/O; stop this array. To read its data under new WWIDs first, run"
+            " pairvol cci pairsplit -S NAME"
             " --force"
         )
 

@@ -87,7 +87,7 @@ async def locked_for_store_change(control: PairControl, *, force: bool) -> Async
         if not force and has_own_writes(replica.record, replica.identity.serial, replica):
             raise UserError(
                 f"pair {name}: this replica now has writes that the other lacks; nothing was changed",
-                fix="see pairctl health",
+                fix="see pairvol health",
             )
         for each in control.group.replicas.values():
             each.peer.start_grace_period()  # writes that the fence level blocks are retried
@@ -106,7 +106,7 @@ def check_settled(replica: Replica) -> None:
     is_source = replica.role is source and not replica.record.was_in_sync
     if replica.role is PairRole.SMPL or replica.is_in_doubt or not replica.is_connected or is_source:
         raise UserError(
-            f"pair {replica.identity.name} is disconnected or changing", fix="see pairctl health, then repeat"
+            f"pair {replica.identity.name} is disconnected or changing", fix="see pairvol health, then repeat"
         )
 
 
@@ -124,7 +124,7 @@ async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable
                 raise UserError(
                     f"pair {replica.identity.name} has its new store, but the resync did not start:"
                     f" {refused.describe(replica.sites)}",
-                    fix="see pairctl health, then repeat the command",
+                    fix="see pairvol health, then repeat the command",
                 ) from None
             await sleep(_RETRY_SECONDS)
     if len(control.group.replicas) > 1:

@@ -39,7 +39,7 @@ class LinkProbe:
         """A message for the operator if the latest probe failed; otherwise empty."""
         return self._error and (
             f"replication link: connected, but it could not reconnect after an interruption: {self._error}; give both"
-            " arrays matching [remote_copy] settings and run pairctl reload at each"
+            " arrays matching [remote_copy] settings and run pairvol config reload at each"
         )
 
     def request(self) -> None:

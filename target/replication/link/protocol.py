@@ -261,7 +261,7 @@ def _describe_refusal(refusing: Hello, refused: Hello, sites: SiteNames) -> str:
         return f"{problem}: it has other pair records. Stop it, or start it with an empty state directory"
     return (
         f"{problem}: its state directory was lost or replaced, or a second array has its serial number. If it was lost,"
-        f" run the resync command that pairctl status shows at {sites.of(refusing.serial)}"
+        f" run the resync command that pairvol status shows at {sites.of(refusing.serial)}"
     )
 
 

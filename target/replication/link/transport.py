@@ -290,7 +290,7 @@ class LinkTransport:
         self._warn_if_unauthenticated()
         if self.is_up and tls is not None and not self.is_encrypted:
             log.warning(
-                "replication link: the new protection starts with the next connection; run pairctl link reconnect"
+                "replication link: the new protection starts with the next connection; run pairvol site reconnect"
             )
         self.probe.request()
 

@@ -1,6 +1,6 @@
 """Rate limiting, flow control and progress counters for copies and verifications. [C]
 
-The rate limit comes from ``copy_rate`` in the configuration or from ``pairctl rate``. The array injects the clock and
+The rate limit comes from the setting ``copy_rate`` or from ``pairvol pair throttle``. The array injects the clock and
 the sleep function.
 """
 

@@ -123,7 +123,7 @@ class ImageRestore:
         except (UserError, VolumeError) as error:
             for progress in replicas.values():
                 progress.problem = str(error) or "I/O error"
-            log.error("pair %s: cannot restore the resync image: %s; see pairctl status", ", ".join(names), error)
+            log.error("pair %s: cannot restore the resync image: %s; see pairvol status", ", ".join(names), error)
         else:
             for replica in replicas:
                 self.progress.pop(replica, None)

@@ -1,4 +1,4 @@
-"""Mutant arrays: ``pairvol-array`` with a deliberate bug, to show that the chaos test detects it.
+"""Mutant arrays: ``pairvol serve`` with a deliberate bug, to show that the chaos test detects it.
 
 Methods are patched in this process only; the product contains no mutant code.
 
@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from target.cli.array import main
+from target.cli.main import main
 from target.volumes.file_volume import FileVolume
 from tests.simulation.mutants import MUTANTS as SIMULATED
 from tests.simulation.stretched_mutants import Patch
@@ -38,6 +38,6 @@ VARIANTS: dict[str, tuple[Patch, ...]] = {
 
 
 if __name__ == "__main__":
-    for owner, attribute, wrong in VARIANTS[sys.argv[1]]:
+    for owner, attribute, wrong in VARIANTS[sys.argv[2]]:
         setattr(owner, attribute, wrong(getattr(owner, attribute)))
-    sys.exit(main(sys.argv[2:]))
+    sys.exit(main([sys.argv[1], *sys.argv[3:]]))

@@ -21,7 +21,7 @@ from tests.simulation.clients import Client
 
 ARRAY = (Array.module,)
 """The module that runs as the array, followed by its first arguments."""
-_OPERATOR = "iqn.2026-11.org.pairvol:pairctl"
+_OPERATOR = "iqn.2026-11.org.pairvol:admin"
 
 
 class _Array(SiteArray):

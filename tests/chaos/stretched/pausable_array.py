@@ -1,4 +1,4 @@
-"""``pairvol-array`` with a simulated VM pause: the process and its clock stop from :data:`PAUSE` until SIGCONT."""
+"""``pairvol serve`` with a simulated VM pause: the process and its clock stop from :data:`PAUSE` until SIGCONT."""
 
 import os
 import runpy

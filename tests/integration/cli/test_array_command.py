@@ -1,4 +1,4 @@
-"""The ``pairvol-array`` command: its output, its shutdown, and its one-line errors for invalid input."""
+"""The ``pairvol serve`` command: its output, its shutdown, and its one-line errors for invalid input."""
 
 import asyncio
 import json
@@ -22,7 +22,8 @@ from storage_model import __version__
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, lun_to_bytes
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
-from target.cli.array import find_examples, main
+from target.cli.commands.config import find_examples
+from target.cli.main import main
 from target.configuration.config import parse_config
 from tests.support.array_command import (
     ANY,
@@ -121,7 +122,7 @@ async def test_volume_in_a_sparse_file_keeps_its_data(tmp_path: Path) -> None:
         ("target", "--config --portal --volume --iqn --state-dir --broker --log-level"),
         ("initiator_shim", "--listen --array --deadline --broker --name --quiet"),
         (
-            "initiator_shim.pairctl",
+            "target",
             "--array --timeout-seconds status create split resync delete wait display takeover volchk evtwait watch",
         ),
     ],
@@ -278,9 +279,9 @@ def test_corrupt_metadata_database_is_a_user_error(tmp_path: Path) -> None:
 
 def test_full_standard_output_is_a_user_error() -> None:
     with open("/dev/full", "w") as full:
-        arguments = [sys.executable, "-m", "target", *ANY, "--volume", "1MiB"]
+        arguments = [sys.executable, "-m", "target", "serve", *ANY, "--volume", "1MiB"]
         result = subprocess.run(arguments, stdout=full, stderr=subprocess.PIPE, text=True, timeout=20)
-    assert result.stderr == "pairvol-array: standard output: No space left on device\n"
+    assert result.stderr == "pairvol: standard output: No space left on device\n"
     assert result.returncode == 2
 
 
@@ -439,35 +440,34 @@ def test_misspelled_option_gets_a_suggestion() -> None:
 
 @pytest.mark.parametrize("name", sorted(find_examples()))
 def test_every_example_is_a_valid_configuration(name: str, tmp_path: Path) -> None:
-    printed = run("--example", name).stdout
+    printed = run(name, command=("config", "example")).stdout
     assert printed.startswith("# ")
     assert parse_config(printed, str(tmp_path / "array.toml")).volumes
 
 
-@pytest.mark.parametrize("module", ["target", "initiator_shim", "initiator_shim.pairctl"])
-def test_version(module: str) -> None:
-    assert run("--version", module=module).stdout.endswith(f" {__version__}\n")
+def test_version() -> None:
+    assert run("--version", command=()).stdout.endswith(f" {__version__}\n")
 
 
-async def test_pairctl_fault_requires_allow_faults(tmp_path: Path) -> None:
+async def test_cli_fault_requires_allow_faults(tmp_path: Path) -> None:
     """Injected faults affect every host that uses the volume, so they are disabled by default."""
     async with running_array(tmp_path, *ANY, "--volume", "64MiB") as array:
-        refused = await pairctl(array, "fault", "0", "busy")
+        refused = await cli(array, "fault", "0", "busy")
         assert (refused.returncode, refused.stderr) == (
             2,
-            "pairctl: fault: fault injection is disabled; start the array with --allow-faults\n",
+            "pairvol: fault: fault injection is disabled; start the array with --allow-faults\n",
         )
     async with running_array(tmp_path, *ANY, "--volume", "64MiB", "--allow-faults") as array:
         session = await array.connect()
-        assert (await pairctl(array, "fault", "0", "busy,times=1", "full")).returncode == 0
+        assert (await cli(array, "fault", "0", "busy,times=1", "full")).returncode == 0
         statuses = [(await session.execute(0, write_cdb(0, 1), bytes(512))).status for _ in range(2)]
         assert statuses == [ScsiStatus.BUSY, ScsiStatus.CHECK_CONDITION]
-        listed = await pairctl(array, "fault", "0")
+        listed = await cli(array, "fault", "0")
         assert listed.stdout == "busy,times=1: 1 hits, ended\nfull: 1 hits\n"
-        assert "could never fire" in (await pairctl(array, "fault", "0", "busy,port=9")).stderr
-        assert (await pairctl(array, "fault", "0", "none")).returncode == 0
+        assert "could never fire" in (await cli(array, "fault", "0", "busy,port=9")).stderr
+        assert (await cli(array, "fault", "0", "none")).returncode == 0
         assert (await session.execute(0, write_cdb(0, 1), bytes(512))).status == ScsiStatus.GOOD
-        wrong = await pairctl(array, "fault", "0", "fial")
+        wrong = await cli(array, "fault", "0", "fial")
         assert wrong.returncode == 2 and "invalid fault kind 'fial'; use fail, full" in wrong.stderr
         await session.logout()
 
@@ -475,30 +475,30 @@ async def test_pairctl_fault_requires_allow_faults(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> None:
     """The counters include commands on the fast path and on the general path."""
-    operator = "initiator=iqn.2026-11.org.pairvol:pairctl"
+    operator = "initiator=iqn.2026-11.org.pairvol:admin"
     arguments = [*ANY, "--volume", f"64MiB,file={tmp_path}/a", "--volume", "1GiB"]
     async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
-        before = json.loads((await pairctl(array, "array", "--json")).stdout)
+        before = json.loads((await cli(array, "array", "--json")).stdout)
         for flags in (0, 8):
             await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 0, 8, flags), bytes(4096))
             await session.execute(0, encode_block_cdb(OperationCode.READ_10, 0, 8, flags), b"", 4096)
-        after = json.loads((await pairctl(array, "array", "--json")).stdout)
+        after = json.loads((await cli(array, "array", "--json")).stdout)
         counts = [[unit[key] for key in ("reads", "read_bytes", "writes", "written_bytes")] for unit in after["units"]]
         assert counts == [[2, 8192, 2, 8192], [0, 0, 0, 0]]
         assert (
             before["units"][0]["backing_store"] == f"{tmp_path}/a" and before["units"][1]["backing_store"] == "memory"
         )
-        assert {each["initiator"] for each in after["sessions"]} == {HOST, "iqn.2026-11.org.pairvol:pairctl"}
+        assert {each["initiator"] for each in after["sessions"]} == {HOST, "iqn.2026-11.org.pairvol:admin"}
         await session.logout()
     async with running_array(tmp_path, *arguments, "--access", f"{operator},lun=1,admin", "--access", "lun=0") as array:
         session = await array.connect()
-        seen = json.loads((await pairctl(array, "array", "--json")).stdout)
+        seen = json.loads((await cli(array, "array", "--json")).stdout)
         assert [unit["lun"] for unit in seen["units"]] == [1]
-        assert [each["initiator"] for each in seen["sessions"]] == ["iqn.2026-11.org.pairvol:pairctl"]
+        assert [each["initiator"] for each in seen["sessions"]] == ["iqn.2026-11.org.pairvol:admin"]
         await session.logout()
 
 
-async def pairctl(array: ArrayProcess, *arguments: str) -> "subprocess.CompletedProcess[str]":
+async def cli(array: ArrayProcess, *arguments: str) -> "subprocess.CompletedProcess[str]":
     host, port = array.address
-    return await asyncio.to_thread(run, "-a", f"iscsi://{host}:{port}", *arguments, module="initiator_shim.pairctl")
+    return await asyncio.to_thread(run, "-a", f"iscsi://{host}:{port}", *arguments, module="target")

@@ -1,4 +1,4 @@
-"""``pairvol-array --check`` refuses what a start would refuse or leave offline, and changes nothing."""
+"""``pairvol config check`` refuses what a start would refuse or leave offline, and changes nothing."""
 
 import asyncio
 import socket
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from target.cli.array import main
+from target.cli.main import main
 from tests.support.pair_of_arrays import pair_of_arrays
 
 

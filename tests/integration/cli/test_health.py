@@ -1,4 +1,4 @@
-"""``pairctl health`` and ``pairctl status`` against running arrays with named sites."""
+"""``pairvol health`` and ``pairvol status`` against running arrays with named sites."""
 
 import asyncio
 import json
@@ -14,11 +14,11 @@ from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from tests.support.array_process import running_array
+from tests.support.cli import cli
 from tests.support.link_certificates import Authority
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import manage
 from tests.support.pair_of_arrays import PairOfArrays, write_cdb
-from tests.support.pairctl import pairctl
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ async def until_health(port: int, exit_status: int, *patterns: str) -> None:
     seen = [(0, "", "")]
 
     async def is_reported() -> bool:
-        seen[0] = status, output, _ = await pairctl(port, "health")
+        seen[0] = status, output, _ = await cli(port, "health")
         return status == exit_status and all(re.search(pattern, output) for pattern in patterns)
 
     try:
@@ -50,21 +50,21 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
         async with arrays:
             await arrays.create()
             await until_health(paris.port, 0, "^HEALTHY")
-            _, output, _ = await pairctl(paris.port, "status")
+            _, output, _ = await cli(paris.port, "status")
             assert re.search(r"^db +0 +4.0 MiB +active/active +shop +paris, berlin +in sync", output, re.MULTILINE)
 
             await witness.kill()
             await until_health(paris.port, 1, "^AT RISK", r"witness +127.0.0.1:\d+ .* since ", "seen from berlin")
             await berlin.kill()
-            takeover = "If berlin is certainly off: pairctl takeover shop --force\n"
+            takeover = "If berlin is certainly off: pairvol pair takeover shop --force\n"
             await until_health(
                 paris.port, 2, "^NO SERVICE at paris since .*: db\n", "berlin +no answer since", takeover
             )
-            assert (await pairctl(paris.port, "status"))[0] == 0
-            _, _, warning = await pairctl(paris.port, "takeover", "shop", "--force", "--yes-i-know", "shop")
+            assert (await cli(paris.port, "status"))[0] == 0
+            _, _, warning = await cli(paris.port, "takeover", "shop", "--force", "--yes-i-know", "shop")
             assert "berlin" in warning and "30095" not in warning
 
-            status, output, _ = await pairctl(paris.port, "health", "--json")
+            status, output, _ = await cli(paris.port, "health", "--json")
             assert status == 1 and "only_replica" in [each["kind"] for each in json.loads(output)["findings"]]
     assert "stopping the only current replica of db" in paris.log
     assert "link to berlin is up" in paris.log and "link to berlin is down" in paris.log
@@ -75,11 +75,11 @@ async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_li
     async with PairOfArrays(tmp_path, [PairSpec("db")]) as arrays:
         await arrays.create()
         name_sites(arrays)
-        await manage(arrays.a.state, "reload")
+        await manage(arrays.a.state, "config reload")
         named_from = len(arrays.a.log)
         await arrays.b.kill()
         await until_health(arrays.a.port, 1, "paris +no answer since")
-        assert "paris is unreachable" in (await pairctl(arrays.a.port, "delete", "db"))[2]
+        assert "paris is unreachable" in (await cli(arrays.a.port, "delete", "db"))[2]
     log = arrays.a.log[named_from:]
     assert "link to paris is down" in log and "refused: paris is unreachable" in log
     assert not re.search("array 3009[56]|the peer", log)
@@ -96,7 +96,7 @@ async def test_either_site_reports_an_offline_volume_and_an_expiring_certificate
         await arrays.b.stop()
         (arrays.b.state / "db.vol").unlink()
         await arrays.b.start()
-        expected = "offline at paris since .*db.vol", "volume replace db --site paris", "of paris expires in 10 days"
+        expected = "offline at paris since .*db.vol", "volume move db --site paris", "of paris expires in 10 days"
         await until_health(arrays.a.port, 1, *expected, "berlin has the only current replica")
         await until_health(arrays.b.port, 2, *expected)
 
@@ -120,7 +120,7 @@ async def test_full_and_frozen_file_system_is_reported(
 async def test_host_gets_the_health_of_only_its_own_volumes(tmp_path: Path) -> None:
     volumes = "--volume", "1M,name=hidden", "--volume", f"1M,name=own,file={tmp_path}/own.img"
     async with running_array(tmp_path, "--portal", "127.0.0.1:0", *volumes, "--access", "initiator=*,lun=1") as array:
-        status, output, _ = await pairctl(array.address[1], "health", "--json")
+        status, output, _ = await cli(array.address[1], "health", "--json")
         assert (status, [volume["name"] for volume in json.loads(output)["volumes"]]) == (0, ["own"])
         assert "hidden" not in output and str(tmp_path) not in output
 
@@ -130,13 +130,13 @@ async def test_array_without_volumes_is_healthy(tmp_path: Path) -> None:
     drop_ins.mkdir(parents=True)
     (drop_ins / "site.toml").write_text(f'[array]\nsite = "berlin"\nportals = ["127.0.0.1:{port}"]\n')
     async with running_array(tmp_path, "--state-dir", str(drop_ins.parent)):
-        assert (await pairctl(port, "health"))[1].splitlines()[0] == "HEALTHY: no volumes at berlin"
+        assert (await cli(port, "health"))[1].splitlines()[0] == "HEALTHY: no volumes at berlin"
 
 
 async def test_unreachable_array_is_exit_status_2_with_one_line() -> None:
     port = free_port()
-    assert await pairctl(port, "health") == (
+    assert await cli(port, "health") == (
         2,
         "",
-        f"pairctl: cannot connect to 127.0.0.1:{port}: Connection refused\n",
+        f"pairvol: cannot connect to 127.0.0.1:{port}: Connection refused\n",
     )

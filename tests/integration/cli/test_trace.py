@@ -1,4 +1,4 @@
-"""``pairvol-array --trace``: one log line per command, or a packet capture for Wireshark."""
+"""``pairvol serve --trace``: one log line per command, or a packet capture for Wireshark."""
 
 import re
 import subprocess

@@ -129,7 +129,7 @@ async def test_reload_reads_the_password_again(tmp_path: Path) -> None:
     token.write_text("the first password")
     async with array_with_web_ui(tmp_path, "--http-token-file", str(token), "--state-dir", str(state)) as (_, url):
         token.write_text("the second password")
-        assert (await manage(state, "reload"))["changes"] == ["http.token_file: the contents have changed"]
+        assert (await manage(state, "config reload"))["changes"] == ["http.token_file: the contents have changed"]
         for word, expected_status in (("first", 401), ("second", 200)):
             assert (await get(url, headers={"Authorization": f"Bearer the {word} password"}))[0] == expected_status
 

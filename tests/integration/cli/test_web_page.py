@@ -94,7 +94,7 @@ async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path
 
             berlin.process.send_signal(signal.SIGKILL)  # at once, or the arrays might choose another arbiter
             await witness.kill()
-            await check_page(browser, "no-service", "bad", "NO SERVICE at paris", "pairctl takeover shop --force")
+            await check_page(browser, "no-service", "bad", "NO SERVICE at paris", "pairvol pair takeover shop --force")
 
             await paris.kill()
             await check_page(browser, "no-connection", "bad", "NO CONNECTION to paris", "out of date")
@@ -113,7 +113,7 @@ async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Br
     async with sites:
         extra = (PairSpec(f"vm-{lun}", is_paired=False).sections("a", lun) for lun in range(1, 50))
         sites.a.config.write_text(sites.a.config.read_text() + "".join(extra))
-        await manage(sites.a.state, "reload")
+        await manage(sites.a.state, "config reload")
         await create_pair(sites.a, 0, PairOption.NONE)
         await browser.call("Page.navigate", url=f"http://{address}/")
         await check_page(browser, "copy", "warning", "AT RISK", "copying", "active/passive", "vm-49")

@@ -29,7 +29,7 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
-    array, config = prefix / "bin/pairvol-array", tmp_path / "site-a.toml"
+    array, config = prefix / "bin/pairvol serve", tmp_path / "site-a.toml"
     config.write_text(output(array, "--example", "site-a"))
     assert "configuration is valid" in output(array, "--config", config, "--portal", "127.0.0.1:0", "--check")
 
@@ -46,10 +46,10 @@ def test_fixtures_need_only_pytest(prefix: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
-        ("pairvol-array", "write-protected  serve the volume read-only"),
+        ("pairvol serve", "write-protected  serve the volume read-only"),
         ("pairvol", "--witness-ca"),
-        ("pairvol-shim", "--deadline"),
-        ("pairctl", "--yes-i-know"),
+        ("pairvol shim", "--deadline"),
+        ("pairvol", "--yes-i-know"),
     ],
 )
 def test_man_finds_a_page(command: str, expected: str, prefix: Path, require_tool: Callable[[str], str]) -> None:
@@ -57,8 +57,8 @@ def test_man_finds_a_page(command: str, expected: str, prefix: Path, require_too
 
 
 def test_bash_completes_a_verb(prefix: Path) -> None:
-    script = f". {prefix}/share/bash-completion/completions/pairctl; COMP_WORDS=(pairctl tak); COMP_CWORD=1"
-    assert output("bash", "-c", f"{script}; _shtab_pairctl; echo ${{COMPREPLY[@]}}").split() == ["takeover"]
+    script = f". {prefix}/share/bash-completion/completions/pairvol; COMP_WORDS=(pairvol tak); COMP_CWORD=1"
+    assert output("bash", "-c", f"{script}; _shtab_cli; echo ${{COMPREPLY[@]}}").split() == ["takeover"]
 
 
 def test_installed_documents_have_no_broken_links(prefix: Path) -> None:

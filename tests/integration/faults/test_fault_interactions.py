@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pairctl.__main__ import main as pairctl
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import TaskAttribute
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
+from target.cli.main import main as cli
 from target.configuration.config import ArrayConfig
 from target.scsi.unit.task import OUTCOME_UNKNOWN, ScsiTask, TaskOutcome
 from target.testing import CommandTimeout, IscsiArray, ScsiStatus, SessionLost, UnusedFaultWarning, start_array
@@ -72,12 +72,12 @@ def test_held_read_does_not_hold_an_atomic_write(iscsi_array: IscsiArray) -> Non
         assert iscsi_array.device(host="b").send(WRITE_ATOMIC, write=bytes(512), timeout=5).is_good
 
 
-def test_pairctl_removes_a_fault_that_holds_an_ordered_command(iscsi_array: IscsiArray) -> None:
+def test_cli_removes_a_fault_that_holds_an_ordered_command(iscsi_array: IscsiArray) -> None:
     nexus = ITNexus("iqn.2026-11.org.example:a", bytes(6), 1)
     task, held = ScsiTask(nexus, 0, 1, read_cdb(0), b"", 512, TaskAttribute.ORDERED), iscsi_array.hold(lun=0)
     pending = iscsi_array.thread.submit(iscsi_array.array.server.execute(task))
     held.wait()
-    assert pairctl(["-a", iscsi_array.url, "fault", "0", "none"]) == 0
+    assert cli(["-a", iscsi_array.url, "fault", "0", "none"]) == 0
     assert pending.result().status is ScsiStatus.GOOD
 
 

@@ -1,4 +1,4 @@
-"""``pairvol run``, and the options with which ``pairvol-array`` enables the HTTP control interface."""
+"""``pairvol run``, and the options with which ``pairvol serve`` enables the HTTP control interface."""
 
 import shlex
 import signal
@@ -32,7 +32,7 @@ sys.exit(7)
 
 def test_command_gets_the_array_and_decides_the_exit_status() -> None:
     command = sys.executable, "-c", USE_THE_ARRAY, "--help", "--"
-    done = run("run", "--volume", "1M", "--volume", "1M", "--", *command, module="target.cli.pairvol")
+    done = run("run", "--volume", "1M", "--volume", "1M", "--", *command, command=())
     portal, rest = done.stdout.split(" ", 1)
     assert (done.returncode, rest) == (7, "2 ['--help', '--']\n")
     assert done.stderr == "pairvol: warning: fault full never fired: no matching request reached it\n"
@@ -43,7 +43,7 @@ def test_command_gets_the_array_and_decides_the_exit_status() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_is_forwarded_to_the_command(number: signal.Signals) -> None:
-    command = [sys.executable, "-m", "target.cli.pairvol", "run", "--", "sh", "-c", "echo started; exec sleep 60"]
+    command = [sys.executable, "-m", "target", "run", "--", "sh", "-c", "echo started; exec sleep 60"]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, start_new_session=True) as process:
         assert process.stdout is not None and process.stdout.readline() == b"started\n"
         process.send_signal(number)
@@ -94,13 +94,13 @@ def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.Monkey
         (["true"], 2, "give the command after --"),
         (["--", ""], 2, "give the command after --"),
         (["--volume", "big", "--", "true"], 2, "'big' is not a size"),
-        (["--check", "--", "true"], 2, "use pairvol-array --check"),
+        (["--check", "--", "true"], 2, "use pairvol config check"),
         (["--", "/no/such/program"], 127, "cannot execute /no/such/program"),
         (["--", "/"], 126, "Permission denied"),
     ],
 )
 def test_invalid_run_is_one_line(arguments: list[str], status: int, message: str) -> None:
-    done = run("run", *arguments, module="target.cli.pairvol")
+    done = run("run", *arguments, command=())
     assert (done.returncode, done.stderr.count("\n")) == (status, 1) and message in done.stderr
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from target.testing import IscsiArray
 from tests.support import fast_path_session
 from tests.support.client_tools import run_tool

@@ -95,7 +95,7 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
 
     await wait_until(has_caught_up, within=TIMEOUT_SECONDS)
     assert await list_hosts(paris) == {HOST: ["db", "logs"]} and (paris.state / "old.img").exists()
-    await berlin.pairctl("resync", "shop", "--good", "p", "--wait")
+    await berlin.cli("resync", "shop", "--good", "p", "--wait")
     await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
     for name in ("db.img", "logs.img"):
         assert (paris.state / name).read_bytes() == (berlin.state / name).read_bytes()
@@ -253,7 +253,7 @@ async def test_health_reports_an_overridden_setting_until_the_advised_command_is
     for site in (berlin, paris):
         finding = await wait_until(partial(find_finding, site), within=TIMEOUT_SECONDS)
     assert finding is not None and "192.0.2.1" in finding["detail"]
-    assert (await paris.pairctl(*finding["fixes"][0]["command"].split()[1:])).status == 0
+    assert (await paris.cli(*finding["fixes"][0]["command"].split()[1:])).status == 0
     await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
 
 
@@ -298,7 +298,7 @@ async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: Ma
     async def find_commands() -> list[str] | None:
         return (await list_fixes(paris)).get("not_applied")
 
-    assert await wait_until(find_commands, within=TIMEOUT_SECONDS) == ["pairctl volume remove db --force"]
+    assert await wait_until(find_commands, within=TIMEOUT_SECONDS) == ["pairvol volume remove db --force"]
     await paris.manage("volume remove", name="db", force=True)
     assert not await describe(paris) and await describe(berlin, "mode") == {"db": ("local",)}
 
@@ -328,9 +328,9 @@ async def test_removal_from_a_hung_disk_is_refused_until_the_advised_replacement
         session = await sites.paris.admin_session()
         await execute_with_ua_retry(session, 0, write_cdb(0, 1), DATA, 0, TIMEOUT_SECONDS)  # it stalls at berlin
         await session.logout()
-        with pytest.raises(UserError, match="first run pairctl volume replace db --site berlin"):
+        with pytest.raises(UserError, match="first run pairvol volume move db --site berlin"):
             await sites.paris.manage("volume remove", name="db", force=True)
-        await sites.paris.manage("volume replace", name="db", site="berlin")
+        await sites.paris.manage("volume move", name="db", site="berlin")
         await sites.paris.manage("volume remove", name="db", force=True)
         assert not await describe(sites.berlin)
 
@@ -346,7 +346,7 @@ async def test_file_of_a_former_p_vol_does_not_share_the_wwid_that_the_survivor_
     berlin, paris = sites.berlin, sites.paris
     wwid = (await berlin.manage("volume add", name="mail", size="1MiB", mode="replicated"))["wwid"]
     await berlin.stop()
-    await paris.pairctl("takeover", "mail", "--force", "--yes-i-know", "mail")
+    await paris.cli("takeover", "mail", "--force", "--yes-i-know", "mail")
     await paris.manage("volume set", name="mail", mode="local", force=True)
     await berlin.start()
 
@@ -372,7 +372,7 @@ async def test_plans_include_the_space_for_the_copy_of_a_thin_volume(sites: Mana
     assert await list_needs("volume set", **SHOP) == [("paris", 2)]
     await berlin.manage("volume set", name="mail", **SHOP)
     (paris.state / "mail.img").unlink()
-    assert await list_needs("volume replace", site="paris") == [("paris", 2)]
+    assert await list_needs("volume move", site="paris") == [("paris", 2)]
 
 
 async def test_local_volume_is_replicated_only_without_live_registrants_and_with_force(sites: ManagedSites) -> None:
@@ -425,7 +425,7 @@ async def promote_paris_while_berlin_is_down(sites: ManagedSites, lun: int) -> N
     await sites.paris.start()
 
     async def is_promoted() -> bool:
-        await sites.paris.pairctl("takeover", "shop", "--force", "--incomplete", "--yes-i-know", "shop")
+        await sites.paris.cli("takeover", "shop", "--force", "--incomplete", "--yes-i-know", "shop")
         return (await sites.paris.status(lun)).role is PairRole.P_VOL
 
     await wait_until(is_promoted, within=TIMEOUT_SECONDS)
@@ -465,10 +465,10 @@ async def test_removal_waits_for_a_decision_at_a_site_that_has_served_alone(tmp_
         with pytest.raises(UserError, match="loses any writes that paris has acknowledged alone"):
             await berlin.manage("volume remove", name="logs")
         keep, remove = fixes["not_applied"]
-        assert (await paris.pairctl(*(keep if is_kept else remove).split()[1:])).status == 0
+        assert (await paris.cli(*(keep if is_kept else remove).split()[1:])).status == 0
         assert (await describe(paris, "mode", "pending")).get("logs") == (("local", "") if is_kept else None)
         for command in fixes["split_brain"][0].split(" && "):
-            assert (await berlin.pairctl(*command.split()[1:])).status == 0
+            assert (await berlin.cli(*command.split()[1:])).status == 0
 
         async def is_in_sync() -> bool:
             return (await list_fixes(berlin)).keys() <= {"snapshot_invalid"}
@@ -488,7 +488,7 @@ async def test_confirmed_removal_leaves_the_local_volume_of_the_peer_with_its_ho
     with pytest.raises(UserError, match="the other site has kept volume db"):
         await paris.manage("volume set", name="db", mode="local", force=True)
     (command,) = (await list_fixes(paris))["not_applied"]
-    assert (await paris.pairctl(*command.split()[1:])).status == 0
+    assert (await paris.cli(*command.split()[1:])).status == 0
     await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
     assert await list_hosts(berlin) == {HOST: ["db"]} and not await describe(paris)
 

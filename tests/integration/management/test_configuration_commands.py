@@ -1,4 +1,4 @@
-"""``pairctl reload`` and ``pairctl config show``, drop-ins, and access to the management commands."""
+"""``pairvol config reload`` and ``pairvol config show``, drop-ins, and access to the management commands."""
 
 import socket
 import stat
@@ -13,9 +13,9 @@ from scripts.harness.arrays import Array
 from scripts.harness.processes import free_port
 from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
-from target.cli.array import main
+from target.cli.main import main
 from target.state.drop_in_store import DropInStore
-from tests.support.management import local_pairctl, manage
+from tests.support.management import local_cli, manage
 
 CONFIG = """
 [array]
@@ -41,11 +41,11 @@ async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: A
     state, file = tmp_path / "state", tmp_path / "site.toml"
     file.write_text(CONFIG.replace("1MiB", "3MiB") + SECOND_VOLUME)
     changes = 'volume db: size: "1MiB" -> "3MiB"\nvolume log: added\nberlin: configuration reloaded\n'
-    assert await local_pairctl(state, "reload") == (0, changes, "")
+    assert await local_cli(state, "reload") == (0, changes, "")
     file.write_text(CONFIG + SECOND_VOLUME)
-    refused = await local_pairctl(state, "reload")
+    refused = await local_cli(state, "reload")
     assert refused.status == 2 and "volume db cannot shrink" in refused.error and refused.error.count("\n") == 1
-    shown = tomllib.loads((await local_pairctl(state, "config", "show")).output)
+    shown = tomllib.loads((await local_cli(state, "config", "show")).output)
     assert [(volume["name"], volume["size"]) for volume in shown["volumes"]] == [("db", "3MiB"), ("log", "2MiB")]
 
 
@@ -61,22 +61,22 @@ async def test_drop_ins_extend_the_file_and_the_socket_ignores_access_rules(arra
     drop_in = {"volumes": [{"name": "log", "size": "1MiB"}], "access": [{"initiator": "iqn.2026-11.org.example:x"}]}
     DropInStore(state).write({"volume-log": drop_in})
     changes = ["volume log: added", "access rule for iqn.2026-11.org.example:x: added"]
-    assert (await manage(state, "reload"))["changes"] == changes
+    assert (await manage(state, "config reload"))["changes"] == changes
     await array.kill()
     await array.start()
     assert [volume["name"] for volume in (await manage(state, "config show"))["volumes"]] == ["db", "log"]
     assert (tmp_path / "site.toml").read_text() == CONFIG
     await array.stop()
-    stopped = await local_pairctl(state, "reload")
+    stopped = await local_cli(state, "reload")
     assert stopped.status == 2 and "no array is running" in stopped.error
 
 
 async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: Array, tmp_path: Path) -> None:
     state, file = tmp_path / "state", tmp_path / "site.toml"
     file.write_text(CONFIG + SECOND_VOLUME)
-    await manage(state, "reload")
+    await manage(state, "config reload")
     file.write_text(CONFIG.partition("[[volumes]]")[0] + SECOND_VOLUME)
-    assert (await manage(state, "reload"))["changes"] == ["volume db: removed"]
+    assert (await manage(state, "config reload"))["changes"] == ["volume db: removed"]
     await array.kill()
     await array.start()
     assert [(each["name"], each["lun"]) for each in (await manage(state, "volume list"))["volumes"]] == [("log", 1)]
@@ -88,11 +88,11 @@ async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: 
 async def test_portal_set_moves_the_listener_and_keeps_the_sessions(array: Array, tmp_path: Path) -> None:
     state, port = tmp_path / "state", free_port()
     session = await array.connect("iqn.2026-11.org.example:host")
-    await manage(state, "portal set", addresses=[f"127.0.0.1:{port}"])
+    await manage(state, "site set --portal", addresses=[f"127.0.0.1:{port}"])
     with pytest.raises(UserError, match=rf"portal 198.51.100.77:{port}: cannot listen"):
-        await manage(state, "portal set", addresses=["127.0.0.2", "198.51.100.77"])
+        await manage(state, "site set --portal", addresses=["127.0.0.2", "198.51.100.77"])
     with pytest.raises(UserError, match="cannot connect to port 0"):
-        await manage(state, "portal set", addresses=["127.0.0.1:0"])
+        await manage(state, "site set --portal", addresses=["127.0.0.1:0"])
     socket.create_connection(("127.0.0.1", port)).close()
     for address in (array.address, ("127.0.0.2", port)):
         with pytest.raises(ConnectionRefusedError):
@@ -120,10 +120,10 @@ async def test_reload_that_takes_a_volume_from_a_host_needs_force(array: Array, 
     session = await array.connect(host)
     await session.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
     (tmp_path / "site.toml").write_text(CONFIG.partition("[[volumes]]")[0] + SECOND_VOLUME)
-    planned = await local_pairctl(state, "reload", "--dry-run")
+    planned = await local_cli(state, "reload", "--dry-run")
     assert planned.status == 0 and "would apply: volume db: removed\n" in planned.output
     assert f"LOSS: host {host} loses volume db at berlin\n" in planned.output
     with pytest.raises(UserError, match=f"host {host} loses volume db"):
-        await manage(state, "reload")
-    assert "volume db: removed" in (await manage(state, "reload", force=True))["changes"]
+        await manage(state, "config reload")
+    assert "volume db: removed" in (await manage(state, "config reload", force=True))["changes"]
     session.close()

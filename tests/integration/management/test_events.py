@@ -1,4 +1,4 @@
-"""``pairctl events`` with two arrays: origins, the merged history, and what survives a crash or a site loss."""
+"""``pairvol events`` with two arrays: origins, the merged history, and what survives a crash or a site loss."""
 
 import asyncio
 import getpass
@@ -13,7 +13,6 @@ import pytest
 
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, send_pair_control
-from initiator_shim.pairctl.commands.events import parse_since
 from initiator_shim.pyscsi_commands import Reserve6
 from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import ROOT
@@ -22,9 +21,10 @@ from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
 from target.testing import ArrayPair
-from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_pairctl, manage
+from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
 
 
 async def list_events(array: SiteArray, **arguments: Any) -> list[str]:
@@ -72,12 +72,12 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
         assert await list_events(berlin, since=int(time.time()) + 3600) == []
 
         copy = berlin.state / "peer-events.jsonl"
-        await manage(paris.state, "reload")
+        await manage(paris.state, "config reload")
         await wait_until(lambda: "completed" in copy.read_text(), what="the periodic copy of the peer's events")
         await paris.kill()
         await berlin.kill()
         await berlin.start()
-        status, output, _ = await local_pairctl(berlin.state, "events", "--since", "1h")
+        status, output, _ = await local_cli(berlin.state, "events", "--since", "1h")
     shown = output.splitlines()
     assert status == 0 and shown[:-1] == sorted(shown[:-1], key=lambda line: line[:19])
     assert has_line(shown, r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d  paris   info     reload by .*: completed")
@@ -89,13 +89,13 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
 @pytest.mark.slow
 async def test_follow_prints_each_new_event_once(tmp_path: Path) -> None:
     sites = await TwoSites(SiteArray, tmp_path, [PairSpec("db")]).start()
-    command = "-m", "initiator_shim.pairctl", "-a", str(sites.a.state), "events", "--follow"
+    command = "-m", "target", "-a", str(sites.a.state), "events", "--follow"
     process = await asyncio.create_subprocess_exec(sys.executable, *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE)
     assert process.stdout is not None
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             await process.stdout.readline()
-            await manage(sites.b.state, "reload")
+            await manage(sites.b.state, "config reload")
             output = await process.stdout.readuntil(b": completed")
         assert output.count(b"array starting") == 1, "the first line had the start of the other array"
     finally:
@@ -123,4 +123,4 @@ def test_repeated_reserve_through_a_shim_adds_no_event(tmp_path: Path) -> None:
         for _ in range(3):
             host.execute(Reserve6())
         texts = [event.text for event in pair.a.array.history.local.events]
-    assert has_line(texts, "pair quorum: .*owner none -> ") and not has_line(texts, ".*pairvol-shim.*: accepted")
+    assert has_line(texts, "pair quorum: .*owner none -> ") and not has_line(texts, ".*pairvol shim.*: accepted")

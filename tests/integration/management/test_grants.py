@@ -1,4 +1,4 @@
-"""``pairctl grant``, ``witness remove``, and the return of a site whose certificate was revoked."""
+"""``pairvol grant``, ``witness remove``, and the return of a site whose certificate was revoked."""
 
 import shutil
 from functools import partial
@@ -15,7 +15,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.protocol.management import ManagementRequest
-from storage_model.protocol.pair_cdb import PAIRCTL_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from tests.support.grants import can_read, list_grants
 
 pytestmark = pytest.mark.slow
@@ -26,13 +26,13 @@ HOST = "iqn.2026-11.org.example:node1"
 async def log_in_as_admin(site: ManagedSite, secret: bytes) -> IscsiSession:
     chap = ChapCredentials("admin", Secret(secret))
     return await IscsiSession.connect(
-        *site.address, site.iqn, PAIRCTL_INITIATOR_NAME, b"\x80admin", TIMEOUT_SECONDS, chap=chap
+        *site.address, site.iqn, ADMIN_INITIATOR_NAME, b"\x80admin", TIMEOUT_SECONDS, chap=chap
     )
 
 
 async def list_advice(site: ManagedSite, prefix: str = "") -> list[str]:
     fixes = (fix["command"] for finding in (await site.manage("health"))["findings"] for fix in finding["fixes"])
-    return [command for command in fixes if command.startswith(f"pairctl {prefix}")]
+    return [command for command in fixes if command.startswith(f"pairvol {prefix}")]
 
 
 async def test_revoked_token_is_refused(tmp_path: Path) -> None:
@@ -41,8 +41,8 @@ async def test_revoked_token_is_refused(tmp_path: Path) -> None:
     try:
         await berlin.start()
         (grant,) = await list_grants(berlin, "token")
-        await berlin.manage("grant revoke", name=grant["name"], dry_run=True)
-        assert (await berlin.pairctl(*grant["revoke"].split()[1:])).status == 0
+        await berlin.manage("site revoke", name=grant["name"], dry_run=True)
+        assert (await berlin.cli(*grant["revoke"].split()[1:])).status == 0
         assert not await list_grants(berlin, "token")
         with pytest.raises(UserError, match="has not issued this join token"):
             await paris.join(token)
@@ -55,9 +55,9 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
         berlin, paris = sites.berlin, sites.paris
         await berlin.manage("volume add", name="db", size="1MiB", mode="stretched")
         await berlin.manage("host add", name=HOST, volumes=["db"])
-        await paris.pairctl("snapshot", "create", "db", "night")
+        await paris.cli("snapshot", "create", "db", "night")
         await paris.manage("snapshot export", name="db", snapshot="night", host=HOST, force=True)
-        listed = (await berlin.manage("grant list"))["grants"]
+        listed = (await berlin.manage("site list --credentials"))["grants"]
         both = ["berlin", "paris"]
         kinds = [
             ("admin", both),
@@ -70,7 +70,7 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
         assert [(grant["kind"], grant["sites"]) for grant in listed] == kinds
         admin, link, _, witness, host, export = listed
         secret = (berlin.state / "secrets/admin.chap").read_bytes()
-        assert link["expires_at"] and secret.decode() not in (await berlin.pairctl("grant", "list")).output
+        assert link["expires_at"] and secret.decode() not in (await berlin.cli("grant", "list")).output
         session = await log_in_as_admin(paris, secret)
         with pytest.raises(UserError, match="db would no longer fail over automatically"):
             await berlin.manage("witness remove")
@@ -81,9 +81,9 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
             host["revoke"],
             witness["revoke"] + " --force",
         ):
-            completed = await berlin.pairctl(*command.split()[1:])
+            completed = await berlin.cli(*command.split()[1:])
             assert completed.status == 0, completed
-        remaining = (await paris.manage("grant list"))["grants"]
+        remaining = (await paris.manage("site list --credentials"))["grants"]
         assert [grant["kind"] for grant in remaining] == ["admin", "link", "link"]
         assert remaining[1]["detail"] != link["detail"]
         with pytest.raises(SessionError):
@@ -109,8 +109,8 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         await restored.start()
         await sites.linked()
         revoked = {grant["detail"] for grant in await list_grants(current, "link")}
-        await current.manage("link rekey")
-        await current.manage("grant rotate", name="admin")
+        await current.manage("site rekey link")
+        await current.manage("site rekey", name="admin")
         old_secret = (backup / "secrets/admin.chap").read_bytes()
         await restored.kill()
         shutil.rmtree(restored.state)
@@ -121,14 +121,14 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         with pytest.raises(UserError, match="has seen a later state of this array"):
             await restored.manage("site replace", name=current_site)
         with pytest.raises(UserError, match="does not present that certificate"):
-            await restored.manage("link trust", fingerprint=min(revoked))
-        following = (await restored.manage("link trust", fingerprint=advice.split()[-1]))["next_command"]
-        assert (await current.pairctl(*following.split()[1:])).status == 0
+            await restored.manage("site set --trust", fingerprint=min(revoked))
+        following = (await restored.manage("site set --trust", fingerprint=advice.split()[-1]))["next_command"]
+        assert (await current.cli(*following.split()[1:])).status == 0
         await sites.linked()
         assert not await can_read(restored)
         assert revoked.isdisjoint(grant["detail"] for grant in await list_grants(current, "link"))
         resync, *_ = await wait_until(partial(list_advice, current, "resync"), within=TIMEOUT_SECONDS)
-        assert (await current.pairctl(*resync.split()[1:], "--wait")).status == 0
+        assert (await current.cli(*resync.split()[1:], "--wait")).status == 0
         assert await can_read(restored) and "ROLLED_BACK -> UP_TO_DATE" not in restored.log
         with pytest.raises(LoginRefused):
             await log_in_as_admin(restored, old_secret)

@@ -1,4 +1,4 @@
-"""``pairctl host add``, ``host remove`` and ``host list`` at two sites."""
+"""``pairvol host add``, ``host remove`` and ``host list`` at two sites."""
 
 import re
 from collections.abc import AsyncIterator
@@ -12,7 +12,6 @@ from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_array
-from initiator_shim.pairctl.commands.hosts import MULTIPATH_CONF
 from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import ROOT
 from scripts.harness.sites import SiteArray, TwoSites
@@ -21,8 +20,9 @@ from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.management import JsonObject
+from target.cli.commands.host import MULTIPATH_CONF
 from tests.support.client_tools import run_tool
-from tests.support.management import connect_admin, local_pairctl, manage
+from tests.support.management import connect_admin, local_cli, manage
 
 NODE, OTHER = "iqn.1993-08.org.debian:node1", "iqn.1993-08.org.debian:node2"
 TEST_UNIT_READY, RESERVE = bytes(6), b"\x16" + bytes(5)
@@ -154,7 +154,7 @@ async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(si
 
 @pytest.mark.slow
 async def test_printed_account_works_at_every_printed_portal(sites: Sites, require_tool: Any) -> None:
-    added = await local_pairctl(sites.a.state, "host", "add", NODE, "--volume", "db", "log", "--mutual")
+    added = await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "log", "--mutual")
     assert added.status == 0 and MULTIPATH_CONF in added.output
     wwids = [volume["wwid"] for volume in (await manage(sites.a.state, "volume list"))["volumes"]]
     assert set(wwids) <= set(re.findall(r"^multipath -a (\S+)$", added.output, re.MULTILINE))
@@ -165,7 +165,7 @@ async def test_printed_account_works_at_every_printed_portal(sites: Sites, requi
         url = f"iscsi://{settings['username']}%{settings['password']}@{portal}/{target}/1"
         url += f"?target_user={settings['username_in']}&target_password={settings['password_in']}"
         assert "PAIRVOL" in await run_tool(require_tool("iscsi-inq"), "-i", NODE, url)
-    listed = (await local_pairctl(sites.b.state, "host", "list")).output
+    listed = (await local_cli(sites.b.state, "host", "list")).output
     assert re.search(rf"{NODE}  array 30095  -  +read-write  mutual  \d +db, log", listed)
 
 

@@ -44,7 +44,7 @@ async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp
     text, spare = (commands.issue_token(berlin.state)["token"] for _ in range(2))
     token = JoinToken.decode(text)
     for wrong, message in (
-        (expired, "has expired; for a new token, run at berlin: pairvol token$"),
+        (expired, "has expired; for a new token, run at berlin: pairvol site token$"),
         (replace(token, secret=bytes(12)).encode(), "berlin has not issued this join token"),
         (replace(token, fingerprint=bytes(16)).encode(), "is not the one that issued this token"),
     ):
@@ -62,12 +62,12 @@ async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp
     assert (joined["status"], joined["witness"]) == ("joined", [WITNESS])
     assert (await paris.join(text))["status"] == "unchanged"
     moved = SiteDirectory(paris.state).read_all()["site"]
-    moved["portal_groups"][0]["portals"].append("127.0.0.3:3260")  # as pairctl portal set does
+    moved["portal_groups"][0]["portals"].append("127.0.0.3:3260")  # as pairvol site set --portal does
     SiteDirectory(paris.state).write({"site": moved})
     await paris.join(text)
     assert SiteDirectory(paris.state).read_all()["site"] == moved
     for used in (text, spare):
-        with pytest.raises(UserError, match=r"already been used; .* at berlin: pairctl site replace paris$"):
+        with pytest.raises(UserError, match=r"already been used; .* at berlin: pairvol site replace paris$"):
             await rome.join(used)
     stored = [b"".join(file.read_bytes() for file in site.state.glob("secrets/*")) for site in (berlin, paris)]
     assert not any(secret.encode() in each for each in stored for secret in (text, token.secret.hex()))

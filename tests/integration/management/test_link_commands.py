@@ -1,4 +1,4 @@
-"""``pairctl link rekey``, ``link move``, ``link reconnect`` and ``witness set``, under host I/O and after crashes."""
+"""``pairvol site rekey``, ``site set``, ``site reconnect`` and ``witness set``, under host I/O and after crashes."""
 
 import asyncio
 import os
@@ -20,7 +20,7 @@ from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
 from target.replication.link.tls import generate_certificate
 from tests.support.link_certificates import Authority
-from tests.support.management import local_pairctl, manage
+from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
 
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
@@ -104,15 +104,15 @@ async def test_commands_do_not_disturb_hosts(tmp_path: Path, witnesses: tuple[Wi
     async with running(tmp_path, "tls", old.direct_url) as arrays:
         a, b, address = arrays.a, arrays.b, f"127.0.0.2:{free_port()}"
         async with hosts_write(arrays):
-            assert (await local_pairctl(b.state, "link", "rekey")).status == 0
-            assert (await local_pairctl(a.state, "link", "move", SERIALS["b"], address)).status == 0
-            await manage(a.state, "link move", name=SERIALS["a"], address="127.0.0.3")
-            changed = await local_pairctl(a.state, "witness", "set", new.direct_url)
+            assert (await local_cli(b.state, "link", "rekey")).status == 0
+            assert (await local_cli(a.state, "link", "move", SERIALS["b"], address)).status == 0
+            await manage(a.state, "site set --link-address", name=SERIALS["a"], address="127.0.0.3")
+            changed = await local_cli(a.state, "witness", "set", new.direct_url)
             assert changed.output.endswith(f"is {new.direct_url}\nprotected: db\n"), changed
             await new.kill()
             assert (await set_witness(b, old.direct_url))["protected"] == ["db"]
         assert (await link_settings(a))["peer"] == (await link_settings(b))["listen"] == address
-        assert await manage(b.state, "link reconnect") == {"peer": "array 30095", "encrypted": True, "pending": []}
+        assert await manage(b.state, "site reconnect") == {"peer": "array 30095", "encrypted": True, "pending": []}
         await until_protected(0, arrays.a, arrays.b)
         await a.kill()
         await wait_until(lambda: "won the tiebreak at the witness" in b.log, within=60, what="the takeover")
@@ -122,15 +122,15 @@ async def test_rekey_revokes_the_old_credentials(tmp_path: Path) -> None:
     async with running(tmp_path, "tls") as arrays:
         a, b = arrays.a, arrays.b
         for array in (a, b):
-            await manage(array.state, "link rekey")
+            await manage(array.state, "site rekey link")
         assert [len(list(array.state.glob("secrets/*"))) for array in (a, b)] == [3, 3]
-        await manage(a.state, "link reconnect")
+        await manage(a.state, "site reconnect")
         # The old certificate, but trust in the peer's new one.
         lines = f'[remote_copy]\nca_file = "{(await link_settings(a))["ca_file"]}"\n'
         (a.state / "config.d" / "link.toml").write_text(lines)
-        await manage(a.state, "reload")
+        await manage(a.state, "config reload")
         with pytest.raises(UserError, match="test connection failed, so the link was left as it is"):
-            await manage(b.state, "link reconnect")
+            await manage(b.state, "site reconnect")
 
 
 @pytest.mark.slow
@@ -141,13 +141,13 @@ async def test_refused_commands_change_nothing(
     async with running(tmp_path, "ca") as arrays:
         a, b = arrays.a, arrays.b
         before = [await manage(array.state, "config show") for array in (a, b)]
-        move = partial(manage, a.state, "link move", name=SERIALS["b"])
+        move = partial(manage, a.state, "site set --link-address", name=SERIALS["b"])
         with socket.create_server(("127.0.0.1", 0)) as taken:
             refusals: dict[str, Callable[[], Awaitable[object]]] = {
                 "is in use; choose another port": partial(
                     move, name=SERIALS["a"], address=f"127.0.0.1:{taken.getsockname()[1]}"
                 ),
-                "from your own CA.*pairctl reload": partial(manage, b.state, "link rekey"),
+                "from your own CA.*pairvol config reload": partial(manage, b.state, "site rekey link"),
                 "the sites are 30095 and 30096": partial(move, name="rome", address="127.0.0.1"),
                 "not an address of the machine": partial(move, address="198.51.100.77"),
                 "is the link address of array 30095": partial(move, address=before[0]["remote_copy"]["listen"]),
@@ -162,14 +162,14 @@ async def test_refused_commands_change_nothing(
                     await command()
         assert [await manage(array.state, "config show") for array in (a, b)] == before
         assert not [*a.state.glob("secrets/*"), *b.state.glob("secrets/*")]
-        assert "link certificate of array 30096 expires" in (await local_pairctl(a.state, "health")).output
+        assert "link certificate of array 30096 expires" in (await local_cli(a.state, "health")).output
         (a.state / "config.d" / "local.toml").write_text(
             f'[remote_copy]\npeer = "{before[0]["remote_copy"]["peer"]}"\n'
         )
-        await manage(a.state, "reload")
+        await manage(a.state, "config reload")
         with pytest.raises(UserError, match=r"local\.toml overrides remote_copy\.peer"):
             await move(address=f"127.0.0.2:{free_port()}")
-        assert not (await manage(a.state, "link reconnect"))["pending"]
+        assert not (await manage(a.state, "site reconnect"))["pending"]
 
 
 @pytest.mark.slow
@@ -177,7 +177,7 @@ async def test_reconnect_is_refused_if_the_fence_level_would_fail_writes(tmp_pat
     async with pair_of_arrays(tmp_path, PairSpec("db", fence="status")) as arrays:
         await arrays.create()
         with pytest.raises(UserError, match="fence level status, so its hosts would get errors"):
-            await manage(arrays.b.state, "link reconnect")
+            await manage(arrays.b.state, "site reconnect")
 
 
 @pytest.mark.slow
@@ -188,14 +188,16 @@ async def test_move_works_site_by_site_while_the_link_is_down(tmp_path: Path) ->
             await set_witness(a, "http://127.0.0.1:1", user="pairvol", password="secret")
         await arrays.cut()
         with pytest.raises(UserError, match="not connected, so nothing was changed"):
-            await manage(a.state, "link rekey")
-        assert (await manage(b.state, "link move", name=SERIALS["b"], address=address))["pending_at"]
-        await manage(a.state, "link move", name=SERIALS["b"], address=address)
+            await manage(a.state, "site rekey link")
+        assert (await manage(b.state, "site set --link-address", name=SERIALS["b"], address=address))["pending_at"]
+        await manage(a.state, "site set --link-address", name=SERIALS["b"], address=address)
         await arrays.linked()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("command", "reloads"), [("link rekey", 6), ("link move", 3), ("witness set", 2)])
+@pytest.mark.parametrize(
+    ("command", "reloads"), [("site rekey link", 6), ("site set --link-address", 3), ("witness set", 2)]
+)
 async def test_repeating_a_command_after_a_crash_completes_it(
     command: str, reloads: int, tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]
 ) -> None:
@@ -213,8 +215,8 @@ async def test_repeating_a_command_after_a_crash_completes_it(
 
         for number, (site, victim, step) in enumerate(points if ALL_CRASH_POINTS else [(*both, reloads // 2)]):
             by_command: dict[str, JsonObject] = {
-                "link rekey": {},
-                "link move": {"name": SERIALS["b"], "address": f"127.0.0.1:{free_port()}"},
+                "site rekey link": {},
+                "site set --link-address": {"name": SERIALS["b"], "address": f"127.0.0.1:{free_port()}"},
                 "witness set": {"endpoints": [witnesses[(number + 1) % 2].direct_url]},
             }
             arguments = by_command[command]
@@ -228,7 +230,7 @@ async def test_repeating_a_command_after_a_crash_completes_it(
             await arrays.linked()
         await manage(victim.state, command, **arguments)
         await arrays.mirroring()
-        assert not (await manage(site.state, "link reconnect"))["pending"]
+        assert not (await manage(site.state, "site reconnect"))["pending"]
         if is_witness:
             await until_protected(0, arrays.a, arrays.b)
         for array in both:

@@ -10,13 +10,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from initiator_shim.pairctl.commands.table import COMMANDS as PAIRCTL_COMMANDS
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
 from storage_model.management.pair import PAIR_USAGE
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.protocol.management import JsonObject
+from target.cli.table import load_commands
 from target.management.context import CommandHandler, Context, handles, step
 from target.management.service import ManagementService
 from target.management.table import COMMANDS
@@ -113,5 +113,5 @@ async def test_changing_command_cannot_complete_without_a_plan(bench: Bench, nam
         await without_plan.execute(bench.context, {})
 
 
-def test_pairctl_has_every_command_of_the_array() -> None:
-    assert set(COMMANDS) - {PAIR_USAGE.name} <= {command.name for command in PAIRCTL_COMMANDS}
+def test_cli_has_every_command_of_the_array() -> None:
+    assert set(COMMANDS) - {PAIR_USAGE.name} <= {command.name for command in load_commands()}

@@ -1,4 +1,4 @@
-"""``pairctl`` at a portal: with the printed profile, and without an account."""
+"""``pairvol`` at a portal: with the printed profile, and without an account."""
 
 import asyncio
 from contextlib import closing, suppress
@@ -8,12 +8,12 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
-from initiator_shim.pairctl.connection import AnonymousSession
 from scripts.harness.arrays import Array
 from scripts.harness.managed_sites import ManagedSites, run_module
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from target.cli.connection import AnonymousSession
 
-PAIRCTL = "initiator_shim.pairctl"
+PAIRCTL = "target"
 SET_FAULTS = PairControlOut(PairOut.SET_FAULTS)
 
 
@@ -22,7 +22,7 @@ async def test_printed_profile_manages_both_sites_and_survives_the_loss_of_one(t
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         profile = tmp_path / "profile.toml"
         profile.touch(0o600)
-        profile.write_text((await sites["berlin"].pairctl("profile")).output)
+        profile.write_text((await sites["berlin"].cli("profile")).output)
         remote = PAIRCTL, "--profile", str(profile)
         reloaded = await run_module(*remote, "-a", "paris", "reload")
         assert reloaded.output.startswith("paris: configuration reloaded")

@@ -1,4 +1,4 @@
-"""``pairctl site replace`` and the ``pairvol join`` of an empty machine, with real arrays.
+"""``pairvol site replace`` and the ``pairvol join`` of an empty machine, with real arrays.
 
 ``PAIRVOL_KILL_ROUNDS=30`` raises the number of replacements that are interrupted by SIGKILL.
 """
@@ -116,10 +116,10 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
             await survivor.manage("site replace", name=name)
     await old.kill()
     await until_state(survivor, DB, PairState.PSUE)
-    with pytest.raises(UserError, match="run pairctl takeover archive --force first"):
+    with pytest.raises(UserError, match="run pairvol pair takeover archive --force first"):
         await survivor.manage("site replace", name=lost)
-    await survivor.pairctl("takeover", "archive", "--force", "--yes-i-know", "archive")
-    printed = (await survivor.pairctl("site", "replace", lost)).output.split()
+    await survivor.cli("takeover", "archive", "--force", "--yes-i-know", "archive")
+    printed = (await survivor.cli("site", "replace", lost)).output.split()
     token = next(word for word in printed if word.startswith("pv1"))
 
     async def write_records() -> None:
@@ -142,7 +142,7 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
     assert "has 5242880 bytes, but the volume has 4194304" in refusal.error
     file.unlink()
     new.settings = await commands.join(new.state, new.options, JoinToken.decode(token), {"db": str(file)})
-    health = (await survivor.pairctl("health")).output
+    health = (await survivor.cli("health")).output
     assert "the replacement has not connected yet" in health and "resync" not in health
     await new.start()
     await until_protected(survivor, new)
@@ -206,7 +206,7 @@ async def test_replaced_machine_does_not_serve_its_p_vol(tmp_path: Path, informa
         await old.manage("volume add", name="db", size="1MiB", mode="replicated")
         secret = (old.state / "secrets/admin.chap").read_bytes()
         await old.stop()
-        await berlin.pairctl("takeover", "db", "--force", "--yes-i-know", "db")
+        await berlin.cli("takeover", "db", "--force", "--yes-i-know", "db")
         new = sites.new_machine("paris")
         await new.join(await issue_token(berlin, "paris"))
         assert secret != (berlin.state / "secrets/admin.chap").read_bytes()
@@ -223,7 +223,7 @@ async def test_replica_that_is_offline_when_its_machine_learns_of_the_replacemen
         berlin, old = sites.berlin, sites.paris
         await old.manage("volume add", name="db", size="1MiB", mode="replicated")
         await old.stop()
-        await berlin.pairctl("takeover", "db", "--force", "--yes-i-know", "db")
+        await berlin.cli("takeover", "db", "--force", "--yes-i-know", "db")
         await sites.new_machine("paris").join(await issue_token(berlin, "paris"))
         (file,) = old.state.glob("**/db.img")
         moved = file.rename(tmp_path / "unmounted")
@@ -273,12 +273,12 @@ async def test_removed_site_is_locked_out_and_another_can_join(
     sites: ManagedSites, kept: str, removed: str, is_lost: bool
 ) -> None:
     survivor, old = sites[kept], sites[removed]
-    await survivor.manage("link rekey")
+    await survivor.manage("site rekey link")
     session = await log_in(survivor, survivor)
     if is_lost:
         await old.kill()
         await until_state(survivor, DB, PairState.PSUE)
-    with pytest.raises(UserError, match=r"first run pairctl volume set db --local --force$"):
+    with pytest.raises(UserError, match=r"first run pairvol volume set db --local --force$"):
         await survivor.manage("site remove", name=removed, force=True)
     await survivor.manage("volume set", name="db", mode="local", force=True)
     await survivor.manage("site remove", name=removed, force=True)
@@ -396,7 +396,7 @@ async def test_host_from_before_a_restore_is_stale_at_a_site_that_has_forgotten_
     await paris.start()
     await sites.linked()
     if has_backup:
-        await berlin.pairctl("resync", "shop", "--good", "p", "--wait")
+        await berlin.cli("resync", "shop", "--good", "p", "--wait")
     await until_protected(berlin, paris)
     with closing(await log_in(paris, berlin)) as session:
         assert sense_of(await execute(session, write_cdb(0, 1), b"y" * 512)) == (5, 0x2500)

@@ -1,4 +1,4 @@
-"""``pairctl snapshot create``, ``list``, ``restore`` and ``delete`` on two array processes."""
+"""``pairvol snapshot create``, ``list``, ``restore`` and ``delete`` on two array processes."""
 
 import asyncio
 import json
@@ -104,18 +104,18 @@ async def until_protected(sites: ManagedSites) -> None:
 async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
     await add_group(sites, "stretched")
-    created = await berlin.pairctl("snapshot", "create", "shop", "one", "--site", "paris")
+    created = await berlin.cli("snapshot", "create", "shop", "one", "--site", "paris")
     assert created.output == "snapshot one of shop created at paris: db, logs\n"
     await fill(berlin, b"b")
     wwids = await list_wwids(berlin)
 
     await berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
     host = await berlin.connect(HOST)
-    refused = await paris.pairctl("snapshot", "restore", "shop", "one")
+    refused = await paris.cli("snapshot", "restore", "shop", "one")
     assert (refused.status, refused.error.count("\n")) == (2, 1)
     assert "all writes to db, logs since snapshot one of shop are lost" in refused.error
     assert f"these hosts lose db, logs until they rescan: {HOST} at berlin" in refused.error
-    refused = await paris.pairctl("snapshot", "restore", "shop", "one", "--keep-wwid", "--force")
+    refused = await paris.cli("snapshot", "restore", "shop", "one", "--keep-wwid", "--force")
     assert f"hosts are logged in: {HOST} at berlin; log them out" in refused.error
     assert (await paris.status(0)).role is PairRole.S_VOL
     await host.logout()
@@ -128,18 +128,18 @@ async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(
     await sites.linked()
     assert await try_write(paris) == NOT_READY
     assert await try_write(berlin) is not None
-    assert (await berlin.pairctl("resync", "shop", "--good", "p")).status != 0
+    assert (await berlin.cli("resync", "shop", "--good", "p")).status != 0
     assert [each["state"] for each in (await berlin.manage("snapshot list"))["snapshots"]] == ["restoring"]
-    assert "the restore of a snapshot has not finished" in (await paris.pairctl("health")).output
+    assert "the restore of a snapshot has not finished" in (await paris.cli("health")).output
     assert (contents(paris, "logs"), contents(berlin, "db")) == (b"bbb", b"bbb")
 
     (paris.state / "pause").unlink()
     await until_protected(sites)
     assert {contents(site, name) for site in (berlin, paris) for name in ("db", "logs")} == {b"aaa"}
     assert "snapshot resync-image of shop: created" in berlin.log
-    assert (await paris.pairctl("verify", "shop", "--wait")).status == 0
+    assert (await paris.cli("verify", "shop", "--wait")).status == 0
     assert await list_wwids(berlin) == await list_wwids(paris) and len({*wwids, *await list_wwids(paris)}) == 4
-    assert "snapshot restore shop (snapshot one) by" in (await berlin.pairctl("events", "shop")).output
+    assert "snapshot restore shop (snapshot one) by" in (await berlin.cli("events", "shop")).output
 
     await paris.stop()
     await paris.start()
@@ -154,7 +154,7 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
     await fill(berlin, b"b")
     await berlin.manage("snapshot create", name="shop", snapshot="two")
     wwids, options = await list_wwids(berlin), ("--force", "--keep-wwid", "--json")
-    result = json.loads((await paris.pairctl("snapshot", "restore", "shop", "one", *options)).output)
+    result = json.loads((await paris.cli("snapshot", "restore", "shop", "one", *options)).output)
     assert list(result["wwids"].values()) == await list_wwids(berlin) == wwids
     assert (result["pairs"], result["notes"]) == ({"db": "PAIR", "logs": "PAIR"}, [])
     assert result["restored_bytes"] == 2 * len(OFFSETS) * 65536
@@ -167,12 +167,12 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
     await berlin.start()
     await sites.linked()
     assert await try_write(berlin) == NOT_READY
-    with pytest.raises(UserError, match=r"invalid: .*damaged.*half-restored volumes, run pairctl snapshot delete shop"):
+    with pytest.raises(UserError, match=r"invalid: .*damaged.*half-restored volumes, run pairvol snapshot delete shop"):
         await restore(berlin, "two")
     with pytest.raises(UserError, match="the data of db, logs is replaced with that of paris"):
         await berlin.manage("snapshot delete", name="shop", snapshot="two")
     await berlin.manage("snapshot delete", name="shop", snapshot="two", force=True)
-    assert (await berlin.pairctl("wait", "shop", "pair")).status == 0
+    assert (await berlin.cli("wait", "shop", "pair")).status == 0
     assert (contents(berlin, "db"), await list_wwids(berlin)) == (b"aaa", wwids)
 
 
@@ -180,7 +180,7 @@ async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSi
     berlin = sites.berlin
     await berlin.manage("volume add", name="shop", size="8M", mode="replicated", quorum=True)
     if (await berlin.status(0)).state is PairState.PAIR:
-        await berlin.pairctl("split", "shop")
+        await berlin.cli("split", "shop")
     await berlin.manage("snapshot create", name="shop", snapshot="one")
     epoch = (await berlin.status(0)).epoch
     result = await berlin.manage("snapshot restore", name="shop", snapshot="one", force=True)
@@ -193,7 +193,7 @@ async def test_command_suggested_by_the_peer_names_its_site(sites: ManagedSites)
     await sites.berlin.manage("snapshot create", **at_paris)
     await sites.berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
     await sites.berlin.manage("snapshot export", host=HOST, force=True, **at_paris)
-    with pytest.raises(UserError, match=r"first run pairctl snapshot unexport shop one --site paris$"):
+    with pytest.raises(UserError, match=r"first run pairvol snapshot unexport shop one --site paris$"):
         await sites.berlin.manage("snapshot delete", **at_paris)
 
 
@@ -217,13 +217,13 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
         with pytest.raises(UserError, match=expected):
             await berlin.manage(f"snapshot {verb}", **{"name": "shop", "snapshot": "one"} | arguments)
 
-    assert (await berlin.pairctl("split", "-d", "db", "-rw")).status == 0
+    assert (await berlin.cli("split", "-d", "db", "-rw")).status == 0
     with pytest.raises(UserError, match="pair db was suspended without pair logs"):
         await paris.manage("snapshot create", name="shop", snapshot="two")
     assert "pair db is suspended" in (await paris.manage("snapshot create", name="db", snapshot="two"))["notes"][0]
     with pytest.raises(UserError, match="has a writable S-VOL, whose changes would be lost"):
         await restore(berlin, "one")
-    listed = (await berlin.pairctl("snapshot", "list", "shop")).output.splitlines()
+    listed = (await berlin.cli("snapshot", "list", "shop")).output.splitlines()
     assert [line.split()[:3] for line in listed[1:]] == [["shop", "one", "berlin"], ["db", "two", "paris"]]
 
     await berlin.manage("host add", name=HOST, volumes=["db"], chap=False)

@@ -311,7 +311,7 @@ def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause
     start(a)
     assert pause.reached.wait(30)
     findings = a.thread.call(a.array.health).findings
-    command = "pairctl snapshot restore data one"
+    command = "pairvol snapshot restore data one"
     assert [fix.command for each in findings for fix in each.fixes] == [command, f"{command} --abort --force"]
 
 

@@ -1,4 +1,4 @@
-"""``pairctl volume add``, ``remove`` and ``list`` on two arrays that start without volumes."""
+"""``pairvol volume add``, ``remove`` and ``list`` on two arrays that start without volumes."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.management import JsonObject
 from target.state.drop_in_store import DropInStore
-from tests.support.management import local_pairctl, manage
+from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables
 
@@ -56,7 +56,7 @@ async def register(array: ArrayUnderTest, lun: int, old: int, new: int) -> None:
 @pytest.mark.slow
 async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
-    added = await local_pairctl(b.state, "volume", "add", "db", "4M", "--stretched", "--group", "shop")
+    added = await local_cli(b.state, "volume", "add", "db", "4M", "--active-active", "--group", "shop")
     assert added.status == 0 and re.search(r"LUN +0\n +WWID +36[0-9a-f]{31}\n", added.output), added
     assert all(f"iscsi://127.0.0.1:{each.port}/{each.iqn}/0\n" in added.output for each in (a, b))
     await until_protected(0, arrays.a, arrays.b)
@@ -70,7 +70,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
     assert (await a.write(1, 0, DATA)).status == 0 and (await b.read(1, 0)).data_in == DATA
     repeated = await add(b, "log", **SHOP)
     assert (repeated["wwid"], repeated["is_changed"]) == (result["wwid"], False)
-    with pytest.raises(UserError, match=r"exists at .* with size 4MiB, not 8MiB; run pairctl volume grow log 8MiB"):
+    with pytest.raises(UserError, match=r"exists at .* with size 4MiB, not 8MiB; run pairvol volume grow log 8MiB"):
         await add(a, "log", "8M", **SHOP)
 
     with pytest.raises(UserError, match=r"volume db is reserved or registered by iqn\."):
@@ -92,7 +92,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
         erased = await remove(a, name, erase=True, force=True)
         assert not any(Path(site["file"]).exists() for site in erased["sites"])
     assert await list_volumes(a) == await list_volumes(b) == {} and all(file.exists() for file in kept)
-    assert (await local_pairctl(a.state, "array")).status == 0
+    assert (await local_cli(a.state, "array")).status == 0
 
 
 @pytest.mark.slow
@@ -144,21 +144,23 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     drop_in = DropInStore(a.state).read_all()["volume-db"]
     drop_in["volumes"][0]["pending"] = "create"  # as after a crash before the last step
     DropInStore(a.state).write({"volume-db": drop_in})
-    await manage(a.state, "reload")
-    assert "pairctl volume add has not finished" in (await local_pairctl(a.state, "health")).output
+    await manage(a.state, "config reload")
+    assert "pairvol volume add has not finished" in (await local_cli(a.state, "health")).output
     assert (await a.read(0, 0)).status != 0 and (await b.write(0, 0, DATA)).status == 0
     await add(b, "db", **SHOP)
     assert (await a.read(0, 0)).data_in == DATA
 
     assert (await add(b, "plain", mode="replicated", fence="data"))["warning"] == ""
     assert (await b.write((await list_volumes(b))["plain"]["lun"], 0, DATA)).status == 0
-    assert (await local_pairctl(b.state, "delete", "plain")).status == 0
+    assert (await local_cli(b.state, "delete", "plain")).status == 0
     for array in (a, b):
         drop_in = DropInStore(array.state).read_all()["volume-plain"]
         drop_in["volumes"][0]["pending"] = "create"  # the mark does not prove that the volume is empty
         DropInStore(array.state).write({"volume-plain": drop_in})
-        await manage(array.state, "reload")
-    with pytest.raises(UserError, match=r"has data at both .* run pairctl create plain --overwrite at the site"):
+        await manage(array.state, "config reload")
+    with pytest.raises(
+        UserError, match=r"has data at both .* run pairvol cci paircreate plain --overwrite at the site"
+    ):
         await add(b, "plain", mode="replicated", fence="data")
     await b.stop()
     with pytest.raises(UserError, match="not connected, so nothing was changed"):

@@ -1,4 +1,4 @@
-"""``pairctl volume grow`` on two arrays with hand-written volumes. ``-s`` shows the measured times."""
+"""``pairvol volume grow`` on two arrays with hand-written volumes. ``-s`` shows the measured times."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
-from tests.support.management import local_pairctl, manage
+from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
 from tests.support.pair_reload import write
 
@@ -67,13 +67,13 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
             await grow(a, name, size)
     assert not list(a.state.glob("config.d/volume-*")) and len(a.file("db")) == len(b.file("db")) == 4 * MIB
 
-    grown = await local_pairctl(b.state, "volume", "grow", "db", "8M")
+    grown = await local_cli(b.state, "volume", "grow", "db", "8M")
     assert grown.status == 0 and grown.output.startswith("volume db has grown from 4MiB to 8MiB at "), grown
     assert "multipathd resize map 36" in grown.output and await capacity(a) == await capacity(b) == 8 * MIB
     assert not (await grow(a, "db", "8M"))["is_changed"]
 
     a.config.write_text(a.config.read_text().replace('"4MiB"', '"16MiB"', 1))
-    await manage(a.state, "reload")
+    await manage(a.state, "config reload")
     assert len(a.file("db")) == 16 * MIB, "the larger size of the hand-written file applies"
     assert (await grow(b, "db", None))["size_bytes"] == await capacity(a) == 16 * MIB
     assert "tiebreak started" not in a.log + b.log and "PSUE" not in a.log + b.log
@@ -94,14 +94,14 @@ async def test_survivor_grows_alone_and_keeps_serving_until_the_returning_site_h
         await arrays.cut()
         with pytest.raises(UserError, match="does not serve volume db alone, so nothing was changed"):
             await grow(b, "db", "12M")
-        assert "follows when it connects" in (await local_pairctl(a.state, "volume", "grow", "db", "12M")).output
+        assert "follows when it connects" in (await local_cli(a.state, "volume", "grow", "db", "12M")).output
         await a.kill()
         await a.start()
         assert await capacity(a) == 12 * MIB
         arrays.cable.restore()
 
         async def has_advice() -> bool:
-            health = (await local_pairctl(a.state, "health")).output
+            health = (await local_cli(a.state, "health")).output
             return "has the space" in health and "a change is pending" in health
 
         await wait_until(has_advice, within=60, what="the advice")
@@ -196,7 +196,7 @@ async def test_pair_in_split_brain_is_not_grown(tmp_path: Path) -> None:
         await arrays.create()
         await arrays.cut()
         await write(a, 0, 0, DATA)
-        await local_pairctl(b.state, "takeover", "db", "--force", "--yes-i-know", "db")
+        await local_cli(b.state, "takeover", "db", "--force", "--yes-i-know", "db")
         await write(b, 0, 0, DATA)
         await arrays.restore_link()
 

@@ -304,7 +304,7 @@ async def test_new_volume_avoids_the_lun_of_an_ended_export_that_a_host_remember
 async def test_removal_does_not_advise_deleting_an_exported_snapshot(site: Site) -> None:
     await site.run("snapshot create", name="db", snapshot="nightly")
     await site.run("snapshot export", name="db", snapshot="nightly", host=HOST)
-    with pytest.raises(UserError, match="starting with: pairctl snapshot unexport db nightly --site"):
+    with pytest.raises(UserError, match="starting with: pairvol snapshot unexport db nightly --site"):
         open_volume(site.context, "db").check_snapshots(may_lose=False)  # as at a peer that was down
     with pytest.raises(UserError, match=f"host {HOST} loses the export of snapshot nightly"):
         await site.run("volume remove", name="db")

@@ -10,7 +10,7 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused
-from initiator_shim.pairctl.takeover import TakeoverResult
+from initiator_shim.pair_control.takeover import TakeoverResult
 from scripts.harness.configuration import PairSpec
 from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
@@ -18,8 +18,8 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.faults.proxy import CutMode
+from tests.support.cli import cli
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
-from tests.support.pairctl import pairctl
 
 PAIRS = 16
 GROUP = PairOption.GROUP
@@ -249,7 +249,7 @@ async def test_forced_delete_of_a_group_with_one_split_brain_reports_each_pair(t
         await arrays.cut()
         for array, result in ((b, TakeoverResult.SVOL), (a, TakeoverResult.PVOL_PSUE)):
             await array.until(1, PairState.PSUE)
-            status, _, error = await pairctl(array.port, "takeover", "data1", "--force", "--yes-i-know", "data1")
+            status, _, error = await cli(array.port, "takeover", "data1", "--force", "--yes-i-know", "data1")
             assert status == result
             assert ("any later writes on that array are missing here" in error) == (array is b)
         await a.write(1, 0, bytes(512))
@@ -258,11 +258,11 @@ async def test_forced_delete_of_a_group_with_one_split_brain_reports_each_pair(t
         for array in (a, b):
             await array.until_linked(0)
         assert not (await a.status(1)).flags & StatusFlag.LINK_UP
-        assert await pairctl(a.port, "delete", "-g", "g", "--force") == (
+        assert await cli(a.port, "delete", "-g", "g", "--force") == (
             0,
             "data0: not paired\ndata1: not paired\n",
-            "pairctl: delete data0: deleted on both arrays\n"
-            "pairctl: delete data1: deleted on this array only, because the pair is disconnected; the peer deletes it"
+            "pairvol: delete data0: deleted on both arrays\n"
+            "pairvol: delete data1: deleted on this array only, because the pair is disconnected; the peer deletes it"
             " after reconnecting\n",
         )
         for array in (a, b):

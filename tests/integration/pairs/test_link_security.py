@@ -11,9 +11,9 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from tests.support.cli import cli
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import ArrayUnderTest
-from tests.support.pairctl import pairctl
 
 PAIR = PairSpec("data", fence="never")
 
@@ -69,8 +69,8 @@ async def test_certificate_mismatch_is_reported_by_both_arrays(tmp_path: Path) -
         for array in (a, b):
             assert StatusFlag.LINK_UP not in (await array.status(0)).flags
             assert array.log.count("refused: ") == 1 and "Traceback" not in array.log
-            assert reason in (await pairctl(array.port, "status"))[1]
-        assert reason in (await pairctl(a.port, "create", "data"))[2]
+            assert reason in (await cli(array.port, "status"))[1]
+        assert reason in (await cli(a.port, "create", "data"))[2]
     finally:
         await a.stop()
         await b.stop()

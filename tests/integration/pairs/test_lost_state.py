@@ -13,10 +13,10 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.faults.proxy import CutMode
+from tests.support.cli import cli
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
-from tests.support.pairctl import pairctl
 
 DATA = PairSpec("data", size="2MiB")
 NEEDS_OPERATOR = (2, 0x0403)
@@ -56,16 +56,16 @@ async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: P
         await register_and_reserve(survivor)
         before = await equal_tables(arrays), await read_wwid(survivor)
         await lost.kill()
-        assert (await pairctl(survivor.port, "resync", "data", "--good", good))[0] != 0
+        assert (await cli(survivor.port, "resync", "data", "--good", good))[0] != 0
         shutil.rmtree(lost.state)
         await lost.start()
         assert sense_of(await lost.read(0, 7)) == NEEDS_OPERATOR
 
         async def is_advised() -> bool:
-            return f"pairctl resync data --good {good}" in (await pairctl(survivor.port, "status"))[1]
+            return f"pairvol pair resync data --good {good}" in (await cli(survivor.port, "status"))[1]
 
         await wait_until(is_advised, what="the command in the status")
-        assert (await pairctl(survivor.port, "resync", "data", "--good", good, "--wait"))[0] == 0
+        assert (await cli(survivor.port, "resync", "data", "--good", good, "--wait"))[0] == 0
         await arrays.mirroring()
         assert (await lost.read(0, 7)).data_in == RECORD, "a session that never read the interim WWID continues"
         assert (await equal_tables(arrays), await read_wwid(lost)) == before
@@ -78,19 +78,21 @@ async def test_superseded_survivor_needs_force_and_does_not_retire_the_peer_with
         await arrays.create()
         await arrays.cut()
         await a.write(0, 7, bytes(BLOCK))
-        await pairctl(b.port, "takeover", "data", "--force", "--yes-i-know", "data")
+        await cli(b.port, "takeover", "data", "--force", "--yes-i-know", "data")
         await b.write(0, 7, RECORD)
         await arrays.restore_link()
 
         async def has_status(text: str) -> bool:
-            return text in (await pairctl(a.port, "status"))[1]
+            return text in (await cli(a.port, "status"))[1]
 
-        await wait_until(lambda: has_status("pairctl resync data --good p\n"), what="the advice after the handshake")
+        await wait_until(
+            lambda: has_status("pairvol pair resync data --good p\n"), what="the advice after the handshake"
+        )
         await b.stop()
         unmounted = b.state.rename(tmp_path / "unmounted")
         await b.start()
-        await wait_until(lambda: has_status("pairctl resync data --good s --force"), what="the advice to rebuild")
-        status, _, error = await pairctl(a.port, "resync", "data", "--good", "s")
+        await wait_until(lambda: has_status("pairvol pair resync data --good s --force"), what="the advice to rebuild")
+        status, _, error = await cli(a.port, "resync", "data", "--good", "s")
         assert status != 0 and "--force" in error
         await b.stop()
         shutil.rmtree(b.state)
@@ -105,12 +107,12 @@ async def test_wait_fails_if_the_link_is_lost_and_forced_delete_names_what_it_dr
     async with pair_of_arrays(tmp_path, PairSpec("data", copy_rate="64KiB")) as arrays:
         await arrays.a.write(0, 0, b"x" * (1 << 20))
         await arrays.a.write(0, 2048, b"x" * (1 << 20))
-        create = asyncio.create_task(pairctl(arrays.a.port, "create", "data", "--wait"))
+        create = asyncio.create_task(cli(arrays.a.port, "create", "data", "--wait"))
         await arrays.a.until(0, PairState.COPY)
         await arrays.cut()
         assert (await create)[0] == 234
         await register_and_reserve(arrays.a)
-        status, _, error = await pairctl(arrays.a.port, "delete", "data", "--force")
+        status, _, error = await cli(arrays.a.port, "delete", "data", "--force")
         assert status == 0 and "dropped the reservation state" in error
 
 

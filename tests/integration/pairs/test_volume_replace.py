@@ -1,4 +1,4 @@
-"""``volume replace`` gives a replica a new backing store online, and keeps the WWID and the reservations."""
+"""``volume move`` gives a replica a new backing store online, and keeps the WWID and the reservations."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.management import local_pairctl, manage
+from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
 
@@ -26,7 +26,7 @@ RECORD = b"precious".ljust(BLOCK, b".")
 
 
 async def replace(at: ArrayUnderTest, site: ArrayUnderTest, name: str = "data", **options: object) -> JsonObject:
-    return await manage(at.state, "volume replace", name=name, site=SERIALS[site.site], **options)
+    return await manage(at.state, "volume move", name=name, site=SERIALS[site.site], **options)
 
 
 async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:
@@ -148,7 +148,7 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
                 await replace(at, site, **options)
         assert (await b.status(0)).state is PairState.PSUS and not list(tmp_path.rglob("data.2.img"))
         arguments = "volume", "replace", "data", "--site", SERIALS["b"], "--file", str(file), "--force"
-        assert "data.vol is no longer used, and was not erased" in (await local_pairctl(b.state, *arguments)).output
+        assert "data.vol is no longer used, and was not erased" in (await local_cli(b.state, *arguments)).output
         await b.stop()
         await b.start()
         await arrays.mirroring()
@@ -168,7 +168,7 @@ async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Pat
         for name in ("data", "log"):
             (a.state / f"{name}.vol").unlink()
         await a.start()
-        assert "the volume replace command that pairctl health shows" in a.log
+        assert "the volume move command that pairvol health shows" in a.log
         await wait_until(lambda: "is up" in a.log.rpartition("is missing")[2], what="the link")
         with pytest.raises(UserError, match="replace that one next"):
             await replace(b, a)

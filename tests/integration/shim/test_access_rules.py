@@ -18,7 +18,7 @@ async def test_host_wins_through_its_shim_and_the_loser_is_withdrawn(tmp_path: P
     async with cluster(tmp_path) as sites:
         for array in (sites.arrays.a, sites.arrays.b):
             array.config.write_text(array.config.read_text() + rules)
-            await manage(array.state, "reload")
+            await manage(array.state, "config reload")
         assert (await sites.host_b.execute(QUORUM, RESERVE_6)).status == ScsiStatus.GOOD
         assert (await sites.host_a.execute(QUORUM, RESERVE_6)).status == ScsiStatus.RESERVATION_CONFLICT
         assert "lacks admin = true" not in sites.arrays.a.log + sites.arrays.b.log

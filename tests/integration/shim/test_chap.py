@@ -1,4 +1,4 @@
-"""CHAP on the host side: the shim's own sessions, relayed sessions, pairctl and the pyscsi device."""
+"""CHAP on the host side: the shim's own sessions, relayed sessions, pairvol and the pyscsi device."""
 
 import asyncio
 import sys
@@ -110,12 +110,12 @@ async def test_shim_with_a_wrong_secret_exits_with_one_line(
     secret: str, mutual: str, message: str, array: ChapArray, directory: Path
 ) -> None:
     arguments = [*_address_arguments(array), *shim_arguments(directory, secret, mutual)]
-    status, line = await run(sys.executable, "-m", "initiator_shim", *arguments)
+    status, line = await run(sys.executable, "-m", "target", "shim", *arguments)
     assert status == 2 and message in line and line.count("\n") == 1
 
 
 async def test_shim_without_a_secret_exits_with_one_line(array: ChapArray) -> None:
-    status, line = await run(sys.executable, "-m", "initiator_shim", *_address_arguments(array))
+    status, line = await run(sys.executable, "-m", "target", "shim", *_address_arguments(array))
     assert status == 2 and "authentication failure (status 0201h)" in line and line.count("\n") == 1
 
 
@@ -123,16 +123,16 @@ def _address_arguments(array: ChapArray) -> list[str]:
     return ["--listen", "127.0.0.1:0", "--array", f"127.0.0.1:{array.process.address[1]}"]
 
 
-# pairctl and pyscsi
+# pairvol and pyscsi
 
 
-async def test_pairctl_accepts_chap_options_before_or_after_the_verb(array: ChapArray, directory: Path) -> None:
+async def test_cli_accepts_chap_options_before_or_after_the_verb(array: ChapArray, directory: Path) -> None:
     options = ["--chap-user", USER, "--chap-secret-file", str(directory / "host.secret")]
     where = ["-a", f"iscsi://127.0.0.1:{array.process.address[1]}"]
     for arguments in ([*where, *options, "status"], [*where, "status", *options]):
-        status, output = await run(sys.executable, "-m", "initiator_shim.pairctl", *arguments)
+        status, output = await run(sys.executable, "-m", "target", *arguments)
         assert status == 0 and "authentication" not in output
-    status, output = await run(sys.executable, "-m", "initiator_shim.pairctl", *where, "status")
+    status, output = await run(sys.executable, "-m", "target", *where, "status")
     assert status == 2 and "authentication failure (status 0201h)" in output
 
 

@@ -1,4 +1,4 @@
-"""``pairctl snapshot export`` and ``unexport`` at real arrays."""
+"""``pairvol snapshot export`` and ``unexport`` at real arrays."""
 
 import asyncio
 import itertools
@@ -27,7 +27,7 @@ from tests.support.array_reload import reload_array
 from tests.support.client_tools import run_tool
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.fault_commands import TEST_UNIT_READY, read, read_letters, write
-from tests.support.management import local_pairctl, manage
+from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import FILE, NEW, OTHER, list_states, make_config, running, snapshot_and_overwrite
 
 APP, BACKUP = "iqn.2026-11.org.example:app", "iqn.2026-11.org.example:backup"
@@ -87,9 +87,9 @@ def read_identity(device: Device) -> bytes:
 async def test_only_the_named_host_sees_the_export(site: Site) -> None:
     app, backup = site.disk(APP, 0), site.disk(BACKUP, 0)
     command = "snapshot", "export", "db", "one", "--host", BACKUP, "--read-only"
-    status, _, error = await local_pairctl(site.state, *command)
+    status, _, error = await local_cli(site.state, *command)
     assert (status, list_luns(backup)) == (2, [0]) and "a second disk with the UUIDs of its live db" in error
-    status, output, _ = await local_pairctl(site.state, *command, "--force")
+    status, output, _ = await local_cli(site.state, *command, "--force")
     assert status == 0 and f"iscsi://127.0.0.1:{site.port}/{site.iqn}/1" in output and "also sees the live" in output
     assert (read(app).sense, read(backup).sense) == (None, "6/3F/0E")
     assert (list_luns(app), list_luns(backup)) == ([0], [0, 1])
@@ -156,7 +156,7 @@ async def test_volume_never_shares_a_lun_with_an_export(site: Site) -> None:
     await site.snapshot("export", host=BACKUP)
     site.config.write_text(site.config.read_text() + '[[volumes]]\nname = "new"\nsize = "1MiB"\nlun = 1\n')
     with pytest.raises(UserError, match="LUN 1 belongs to an exported snapshot"):
-        await manage(site.state, "reload")
+        await manage(site.state, "config reload")
     await site.stop()
     await site.start()
     assert read_letters(site.disk(APP, 1)) == read_letters(site.disk(BACKUP, 1)) == b"\0"
@@ -181,12 +181,12 @@ async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:
     await site.snapshot("export", host="backup")
     for verb, arguments, message in (
         ("export", {"host": "bakup"}, "no such host.*backup"),
-        ("export", {"host": "iqn.2026-11.org.example:other"}, "first run pairctl host add"),
+        ("export", {"host": "iqn.2026-11.org.example:other"}, "first run pairvol host add"),
         ("export", {"host": "backup", "writable": True}, "omit --writable"),
         ("export", {"host": "backup", "writable": False, "quota": "1G"}, "omit --quota or --read-only"),
-        ("export", {"host": APP}, "has a read-only export to .*:backup; first run pairctl snapshot unexport db one"),
+        ("export", {"host": APP}, "has a read-only export to .*:backup; first run pairvol snapshot unexport db one"),
         ("delete", {"snapshot": "a\nb"}, r"^snapshot name: 'a\\nb' is not a name"),
-        ("delete", {}, "first run pairctl snapshot unexport db one"),
+        ("delete", {}, "first run pairvol snapshot unexport db one"),
     ):
         with pytest.raises(UserError, match=message):
             await site.snapshot(verb, **arguments)

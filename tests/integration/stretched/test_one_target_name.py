@@ -44,7 +44,7 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
     async with sites:
         await berlin.manage("volume add", name="db", size="1MiB", mode="stretched")
         for site, host in HOSTS.items():
-            await berlin.pairctl("host", "add", host, "--volume", "db", "--near", site, "--no-chap")
+            await berlin.cli("host", "add", host, "--volume", "db", "--near", site, "--no-chap")
         portals = [f"{site.address[0]}:{site.address[1]},{tag}" for tag, site in enumerate(both, 1)]
         assert await discover(*berlin.address, HOSTS["berlin"]) == [(TARGET, portals)]
         assert await discover(*paris.address, HOSTS["berlin"]) == [(TARGET, portals[::-1])]
@@ -71,7 +71,7 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
             path.close()
 
         moved = f"127.0.0.1:{free_port()}"
-        await paris.manage("portal set", addresses=[moved])
+        await paris.manage("site set --portal", addresses=[moved])
 
         async def has_moved() -> bool:
             return await discover(*berlin.address, HOSTS["berlin"]) == [(TARGET, [portals[0], f"{moved},2"])]

@@ -91,7 +91,7 @@ async def test_stretched_setting_changes_only_while_the_pair_is_deleted(arrays: 
     async with hosts_write(a):
         await a.control(7, PairOut.CREATE)
         await a.until(7, PairState.PAIR)
-        assert "run pairctl delete -d later first, and create the pair again" in await reload(
+        assert "run pairvol cci pairsplit -S -d later first, and create the pair again" in await reload(
             a, VOLUME.format(2), PAIR, STRETCHED
         )
         for sections, arbiter in (((STRETCHED,), Arbiter.WITNESS), ((), Arbiter.NONE)):

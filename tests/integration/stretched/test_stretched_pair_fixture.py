@@ -16,13 +16,13 @@ from pyscsi.pyscsi.scsi import SCSI
 
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.pairctl.__main__ import main as pairctl
 from initiator_shim.pyscsi_commands import Reserve6
 from initiator_shim.pyscsi_device import PyscsiDevice, ReservationConflict
 from storage_model.errors import UserError
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, StatusFlag
+from target.cli.main import main as cli
 from target.testing import ArrayPair, Site, StretchedPair
 
 READ_10 = "28 00 00000000 00 0001 00"
@@ -207,8 +207,8 @@ def test_held_write_completes_when_it_is_released_late(
     assert there.read10(0, 1).datain == block(1)
 
 
-def test_pairctl_moves_the_p_vol_and_with_it_the_winner(pair: StretchedPair) -> None:
-    assert pairctl(["-a", pair.b.url, "takeover", "data"]) == 1  # CCI's exit status for a swap takeover
+def test_cli_moves_the_p_vol_and_with_it_the_winner(pair: StretchedPair) -> None:
+    assert cli(["-a", pair.b.url, "takeover", "data"]) == 1  # CCI's exit status for a swap takeover
     pair.wait_until_protected()
     pair.link.cut()
     assert pair.wait_for_failover() is pair.b

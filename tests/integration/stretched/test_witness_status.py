@@ -8,7 +8,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from initiator_shim.pairctl.takeover import TakeoverResult
+from initiator_shim.pair_control.takeover import TakeoverResult
 from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
@@ -19,8 +19,8 @@ from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig
 from target.faults.proxy import CutMode
 from target.replication.witness.registers import Endpoint, NoWitness
+from tests.support.cli import cli
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
-from tests.support.pairctl import pairctl
 
 FORCED_TAKEOVER = "takeover", "data0", "--force", "--yes-i-know", "data0"
 
@@ -43,7 +43,7 @@ async def stretched(
 
 async def until_status_contains(array: ArrayUnderTest, text: str) -> None:
     async def is_shown() -> bool:
-        return text in (await pairctl(array.port, "status"))[1]
+        return text in (await cli(array.port, "status"))[1]
 
     await wait_until(is_shown, within=30, what=text)
 
@@ -59,9 +59,9 @@ async def test_both_arrays_report_the_tiebreak_result(tmp_path: Path) -> None:
         await until_status_contains(arrays.a, "host I/O is held until")
         await witness.start()
         await until_status_contains(arrays.a, "array 30096 won the tiebreak at the witness")
-        status, _, warning = await pairctl(arrays.a.port, *FORCED_TAKEOVER)
+        status, _, warning = await cli(arrays.a.port, *FORCED_TAKEOVER)
         assert status == TakeoverResult.PVOL_PSUE and "this replica may be stale" in warning, "no write of B is known"
-        assert "voted" not in (await pairctl(arrays.a.port, "status"))[1]
+        assert "voted" not in (await cli(arrays.a.port, "status"))[1]
 
 
 @pytest.mark.slow
@@ -75,11 +75,11 @@ async def test_lost_path_to_the_witness_ends_the_protection_at_both_arrays(tmp_p
     async with WitnessProcess(tmp_path) as witness:
         options = f"--http=127.0.0.1:{web_port}"
         async with stretched(tmp_path, witness.urls, Arbiter.WITNESS, options) as arrays:
-            assert (await pairctl(arrays.b.port, "wait", "data0", "protected"))[0] == 0
+            assert (await cli(arrays.b.port, "wait", "data0", "protected"))[0] == 0
             assert 'pairvol_pair_protected{pair="data0"} 1.0' in await read_metrics()
             witness.paths[1].cut(CutMode.RESET)
             await until_status_contains(arrays.a, "the loss of a site; array 30096 cannot use the witness")
-            status, _, error = await pairctl(arrays.b.port, "wait", "data0", "protected", "--timeout", "0")
+            status, _, error = await cli(arrays.b.port, "wait", "data0", "protected", "--timeout", "0")
             assert status == 3 and "this array cannot use the witness" in error
             metrics = await read_metrics()
             assert 'pairvol_pair_protected{pair="data0"} 0.0' in metrics and "pairvol_witness_usable 0.0" in metrics
@@ -92,7 +92,7 @@ async def test_forced_takeover_ends_the_wait_for_the_witness(tmp_path: Path) -> 
         await witness.kill()
         await arrays.b.kill()
         await until_status_contains(arrays.a, "host I/O is held until")
-        assert (await pairctl(arrays.a.port, *FORCED_TAKEOVER))[0] == TakeoverResult.PVOL_PSUE
+        assert (await cli(arrays.a.port, *FORCED_TAKEOVER))[0] == TakeoverResult.PVOL_PSUE
         assert (await arrays.a.write(0, 0, bytes(512))).status == ScsiStatus.GOOD
 
 

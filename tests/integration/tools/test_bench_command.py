@@ -70,7 +70,7 @@ def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp
 def test_other_build_runs_without_the_modules_of_this_checkout(
     tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    array, results = tmp_path / "pairvol-array", tmp_path / "results.json"
+    array, results = tmp_path / "pairvol serve", tmp_path / "results.json"
     array.write_text(f'#!/bin/sh\necho "[$PYTHONPATH]" >{tmp_path}/path\nexec {sys.executable} -m target "$@"\n')
     array.chmod(0o755)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -150,7 +150,7 @@ async def test_sigterm_stops_the_servers_and_removes_the_volumes(tools: None, tm
         ("--rounds=0", "at least 1"),
         ("--directory=/none", "not a writable"),
         ("--size=2", "at most 1"),
-        ("--against=/none", "no pairvol-array"),
+        ("--against=/none", "no pairvol serve"),
     ],
 )
 def test_invalid_argument_is_rejected(argument: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -203,7 +203,7 @@ async def test_no_child_process_survives_a_signal_to_the_demo(number: signal.Sig
     ],
 )
 def test_invalid_arguments_are_rejected(arguments: list[str], message: str) -> None:
-    result = run(*arguments, module="scripts.failover_drill")
+    result = run(*arguments, command=(), module="scripts.failover_drill")
     assert result.returncode == 2
     assert message in result.stderr
     assert "Traceback" not in result.stderr
@@ -211,7 +211,7 @@ def test_invalid_arguments_are_rejected(arguments: list[str], message: str) -> N
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
-    result = run("--directory", str(tmp_path), module="scripts.failover_drill")
+    result = run("--directory", str(tmp_path), command=(), module="scripts.failover_drill")
     assert result.returncode == 2
     assert f"--directory {tmp_path}" in result.stderr
 
@@ -219,7 +219,12 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["nowhere/transcript.json", "."])
 def test_unwritable_transcript_is_reported_before_the_drill_starts(name: str, tmp_path: Path) -> None:
     result = run(
-        "--json", str(tmp_path / name), "--directory", str(tmp_path / "drill"), module="scripts.failover_drill"
+        "--json",
+        str(tmp_path / name),
+        "--directory",
+        str(tmp_path / "drill"),
+        command=(),
+        module="scripts.failover_drill",
     )
     assert (result.returncode, result.stdout) == (2, "")
     assert result.stderr.startswith(f"scripts/demo: --json {tmp_path / name}: ") and result.stderr.count("\n") == 1

@@ -22,7 +22,7 @@ from target.volumes.volume_identity import generate_volume_id, read_volume_id, w
 from tests.support.array_process import running_array
 from tests.support.array_reload import reload_array
 from tests.support.loop_device import AttachLoop
-from tests.support.management import local_pairctl, manage
+from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import pair_of_arrays
 from tests.support.snapshot_array import (
     FILE,
@@ -164,7 +164,7 @@ async def test_accept_lists_the_losses_and_serves_the_volume(tmp_path: Path, dou
     else:
         copy_without_attributes(state / "v.img", keeps_mtime=False)
     async with running_array(tmp_path, *arguments):
-        assert "pairctl volume accept v --force" in (await local_pairctl(state, "health")).output
+        assert "pairvol volume accept v --force" in (await local_cli(state, "health")).output
         with pytest.raises(UserError, match=r"nothing was changed.*loses its snapshots at .*: s;"):
             await manage(state, "volume accept", name="v")
         result = await manage(state, "volume accept", name="v", same_data=doubt == "copy", force=doubt != "copy")
@@ -183,8 +183,8 @@ async def test_foreign_replica_is_not_resynced_until_it_is_accepted(tmp_path: Pa
         file.write_bytes(b"F" * (4 << 20))
         os.utime(file, (0, 0))
         await b.start()
-        health = (await local_pairctl(b.state, "health")).output
-        assert "is not the disk that holds this site's replica" in health and "pairctl resync" not in health
+        health = (await local_cli(b.state, "health")).output
+        assert "is not the disk that holds this site's replica" in health and "pairvol pair resync" not in health
         with pytest.raises(UserError, match="the next resync of pair data overwrites"):
             await manage(b.state, "volume accept", name="data")
         (key := file.with_name("data.vol.key")).touch()
@@ -226,7 +226,7 @@ async def test_same_data_is_refused_for_a_file_of_another_volume_or_size(tmp_pat
     write_volume_id(state / "v.img", other_id)
     os.truncate(state / "w.img", 4096)
     async with running_array(tmp_path, *arguments):
-        health = (await local_pairctl(state, "health")).output
+        health = (await local_cli(state, "health")).output
         assert "volume accept v" in health and "volume accept w" not in health
         for name, message in (("v", "has the ID of another volume"), ("w", "it has 4096 bytes")):
             with pytest.raises(UserError, match=message):

@@ -9,7 +9,7 @@ import pytest
 
 from scripts.harness.processes import ROOT
 from tests.support.array_process import running_array
-from tests.support.management import local_pairctl
+from tests.support.management import local_cli
 from tests.support.pair_of_arrays import write_cdb
 
 ANY = ("--portal", "127.0.0.1:0")
@@ -18,7 +18,7 @@ READ = b"\x28" + bytes(7) + b"\x01\0"
 
 def startup_error(*arguments: str, directory: Path) -> str:
     """Run the array in ``directory``, where it must exit with status 2, and return its one error line."""
-    command = [sys.executable, "-m", "target", *ANY, *arguments]
+    command = [sys.executable, "-m", "target", "serve", *ANY, *arguments]
     environment = {"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin"}
     ended = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=20)
     assert (ended.returncode, ended.stdout, ended.stderr.count("\n")) == (2, "", 1), ended.stderr
@@ -160,4 +160,4 @@ async def test_advice_for_a_stopped_array_names_its_configuration_file(tmp_path:
     for options in (f"--config {config} ", ""):
         async with running_array(tmp_path, *ANY, *(options or "--volume 1MiB").split(), "--state-dir", str(state)):
             pass
-        assert f"start pairvol-array {options}--state-dir {state}" in (await local_pairctl(state, "health")).error
+        assert f"start pairvol serve {options}--state-dir {state}" in (await local_cli(state, "health")).error

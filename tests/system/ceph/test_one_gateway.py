@@ -26,9 +26,9 @@ from target.ceph.rbd_image import ImageName, RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import Member
 from target.volumes.network_volume import DoneCallback
+from tests.support.cli import cli
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of
 from tests.support.pair_of_arrays import PairOfArrays
-from tests.support.pairctl import pairctl
 from tests.system.ceph.gateways import Gateways
 from tests.system.ceph.small_ceph import OSDS
 
@@ -40,7 +40,9 @@ OBJECT = 8192
 
 def refusal(*arguments: str) -> str:
     """Start an array that must exit with status 2, and return its one-line error."""
-    done = subprocess.run([sys.executable, "-m", "target", *arguments], capture_output=True, text=True, timeout=SECONDS)
+    done = subprocess.run(
+        [sys.executable, "-m", "target", "serve", *arguments], capture_output=True, text=True, timeout=SECONDS
+    )
     assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
     return done.stderr
 
@@ -252,7 +254,7 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
         await a.write(0, 256, X)
         await a.kill()
         await b.until(0, PairState.PSUE)
-        assert (await pairctl(b.port, "takeover", "data", "--force", "--yes-i-know", "data"))[0] == 2
+        assert (await cli(b.port, "takeover", "data", "--force", "--yes-i-know", "data"))[0] == 2
         assert await content() == data + data + X
         assert "belongs to a pair at array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
     finally:

@@ -19,10 +19,10 @@ from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.record import Member
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
+from tests.support.cli import cli
 from tests.support.disk_user import GOOD, SECONDS
-from tests.support.management import local_pairctl
+from tests.support.management import local_cli
 from tests.support.pair_of_arrays import PairOfArrays, read_cdb
-from tests.support.pairctl import pairctl
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 from tests.system.ceph.gateways import Gateways
 
@@ -37,7 +37,7 @@ async def list_rbd_snapshots(gateways: Gateways) -> list[str]:
 
 
 async def succeed(state_dir: Path, *arguments: str) -> str:
-    status, output, error = await local_pairctl(state_dir, *arguments)
+    status, output, error = await local_cli(state_dir, *arguments)
     assert status == 0, error
     return output
 
@@ -104,11 +104,11 @@ async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: G
         await a.control(0, PairOut.SPLIT)
         for index in range(32):
             await a.write(0, index * 2048, Y * 256)
-        await pairctl(a.port, "resync", "data")  # its commit continues if Ceph makes the command time out
+        await cli(a.port, "resync", "data")  # its commit continues if Ceph makes the command time out
         await wait_until(lambda: begins_with(Y), within=SECONDS, what="the first copied region")
         await a.kill()
         await b.until(0, PairState.PSUE)
-        await pairctl(b.port, "takeover", "data", "--force", "--yes-i-know", "data")
+        await cli(b.port, "takeover", "data", "--force", "--yes-i-know", "data")
         await wait_until(is_readable, within=SECONDS, what="the restore")
         assert await content() == X + X
         assert b.session is not None
@@ -133,10 +133,10 @@ async def test_snapshot_of_a_shared_image_survives_a_failover_but_not_a_sanitize
     one, two = await gateways.start(1, "--state-dir", str(state)), await gateways.start(2)
     assert await one.write(0, X) == GOOD
     await succeed(state, "snapshot", "create", name, "one")
-    assert (await pairctl(gateways.arrays[2].port, "activate", "0"))[0] == 0
+    assert (await cli(gateways.arrays[2].port, "activate", "0"))[0] == 0
     await two.until(GOOD)
     assert await two.write(0, Y) == GOOD
-    status, _, error = await local_pairctl(state, "snapshot", "create", name, "two")
+    status, _, error = await local_cli(state, "snapshot", "create", name, "two")
     assert (status, error.count("\n")) == (2, 1) and f"rbd snap create {gateways.image}@two" in error
     export = "snapshot", "export", name, "one", "--host", "iqn.2026-11.org.example:backup", "--json"
     lun = json.loads(await succeed(state, *export))["luns"][0]["lun"]

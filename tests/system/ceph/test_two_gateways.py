@@ -10,9 +10,9 @@ from datetime import datetime
 import pytest
 
 from scripts.harness.waiting import wait_until
+from tests.support.cli import cli
 from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, result_of
 from tests.support.pair_of_arrays import read_cdb
-from tests.support.pairctl import pairctl
 from tests.system.ceph.gateways import PREEMPT_AND_ABORT, REGISTER, RESERVE, RESERVE_6, Gateways, X, Y
 
 pytestmark = pytest.mark.slow
@@ -29,8 +29,8 @@ async def test_gateways_present_one_lu_with_active_and_standby_paths(gateways: G
     assert (await one.write(0, X), await two.write(0, Y), await two.execute(bytes(6))) == (GOOD, STANDBY, STANDBY)
     assert await two.groups() == {1: OPTIMIZED, 2: STANDS_BY}
     port = gateways.arrays[2].address[1]
-    assert f"rbd:{gateways.image} (standby)" in (await pairctl(port, "array"))[1]
-    assert await pairctl(port, "activate", "0") == (0, "LUN 0: this gateway is now active\n", "")
+    assert f"rbd:{gateways.image} (standby)" in (await cli(port, "array"))[1]
+    assert await cli(port, "activate", "0") == (0, "LUN 0: this gateway is now active\n", "")
     assert result_of(await one.session.execute(0, bytes(6))) == (6, 0x2A06)
     assert (await one.groups(), await two.read(0)) == ({1: STANDS_BY, 2: OPTIMIZED}, X)
     await gateways.arrays[2].end_by(signal.SIGTERM)

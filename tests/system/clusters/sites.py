@@ -28,7 +28,7 @@ THIRD_PLACE = "10.97.0.9"
 _WITNESS = f"http://{THIRD_PLACE}:2379"
 _MIRRORING_SECONDS = 90.0
 _SWAPPED = 1
-"""Exit status of ``pairctl takeover`` after a role swap."""
+"""Exit status of ``pairvol pair takeover`` after a role swap."""
 
 
 def portal(site: int) -> str:
@@ -68,7 +68,7 @@ class Sites:
         for site in SITES:
             self._arrays.append(await self._make_array(site).start())
         await wait_until(self._linked, within=READY_SECONDS, what="the arrays' link")
-        await self.pairctl(0, "create", PAIR, "--no-copy")
+        await self.cli(0, "create", PAIR, "--no-copy")
 
     async def stop(self) -> None:
         await asyncio.gather(*(array.stop() for array in self._arrays))
@@ -166,17 +166,17 @@ class Sites:
 
     # ------------------------------------------------------------------------------------------------------------ pair
 
-    async def pairctl(self, site: int, *arguments: str, status: int = 0) -> str:
-        """Run pairctl against a site's array, assert its exit status, and return its output."""
-        command = (sys.executable, "-m", "initiator_shim.pairctl", "-a", f"iscsi://{portal(site)}")
+    async def cli(self, site: int, *arguments: str, status: int = 0) -> str:
+        """Run pairvol against a site's array, assert its exit status, and return its output."""
+        command = (sys.executable, "-m", "target", "-a", f"iscsi://{portal(site)}")
         return await self._machines[site].run(*command, *arguments, status=status)
 
     async def _linked(self) -> bool:
-        return all(unit["link_up"] for unit in json.loads(await self.pairctl(0, "status", "--json")))
+        return all(unit["link_up"] for unit in json.loads(await self.cli(0, "status", "--json")))
 
     async def until_whole(self) -> None:
         """Wait until both arrays report PAIR, with the link up and the witness as arbiter."""
-        await asyncio.gather(*(self.pairctl(site, "wait", PAIR, "PAIR") for site in SITES))
+        await asyncio.gather(*(self.cli(site, "wait", PAIR, "PAIR") for site in SITES))
         await self._until_all({"state": "PAIR", "link_up": True, "arbiter": "witness"}, SITES)
 
     async def until_without_witness(self) -> None:
@@ -195,14 +195,14 @@ class Sites:
         await wait_until(reached, within=_MIRRORING_SECONDS, what=f"{wanted} at sites {sites}")
 
     async def _pair(self, site: int) -> dict[str, object]:
-        (pair,) = json.loads(await self.pairctl(site, "status", "--json"))
+        (pair,) = json.loads(await self.cli(site, "status", "--json"))
         assert isinstance(pair, dict)
         return pair
 
     async def move_p_vol(self, site: int) -> None:
         """Move the P-VOL to ``site``, unless it is already there."""
         if (await self._pair(site))["role"] != "P-VOL":
-            await self.pairctl(site, "takeover", PAIR, status=_SWAPPED)
+            await self.cli(site, "takeover", PAIR, status=_SWAPPED)
             await self.until_whole()
 
 

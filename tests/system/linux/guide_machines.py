@@ -15,7 +15,7 @@ from tests.system.linux.network import Namespace, Network
 
 WITNESSES = ("192.0.2.9", "192.0.2.10")
 _COMMAND_SECONDS = 180.0
-_SERVICE = re.compile(r"systemctl (enable --now|restart|stop|start) pairvol-array")
+_SERVICE = re.compile(r"systemctl (enable --now|restart|stop|start) pairvol serve")
 
 
 async def start_witnesses(network: Network, directory: Path) -> list[ChildProcess]:
@@ -92,7 +92,7 @@ class ArrayMachine:
 
 
 def make_setup_script(host_add_output: str) -> str:
-    """Return a script that adds the section and runs the commands that ``pairctl host add`` has printed."""
+    """Return a script that adds the section and runs the commands that ``pairvol host add`` has printed."""
     printed = re.search(r"^(devices \{$.*?^\})$(.*)", host_add_output, re.MULTILINE | re.DOTALL)
     assert printed is not None, host_add_output
     return f"cat >>/etc/multipath.conf <<'END'\n{printed[1]}\nEND{printed[2]}"
@@ -114,7 +114,7 @@ class HostMachine:
         await self._step.announces("ready")
 
     async def start_writing(self, initiator: str, wwid: str, host_add_output: str) -> None:
-        """Start the host, apply the output of ``pairctl host add``, and start writing records."""
+        """Start the host, apply the output of ``pairvol host add``, and start writing records."""
         (self.share / "setup.sh").write_text(make_setup_script(host_add_output))
         await self.start(initiator, "records_on_multipath.sh", WWID=wwid)
         await self.until_next_record()

@@ -1,4 +1,4 @@
-"""Two arrays in the guests' network, with a quorum pair and a data pair, controlled through pairctl."""
+"""Two arrays in the guests' network, with a quorum pair and a data pair, controlled through pairvol."""
 
 import asyncio
 import json
@@ -48,7 +48,7 @@ class PairInNetwork:
         await wait_until(self._linked, within=READY_SECONDS, what="the arrays' link")
 
     async def _linked(self) -> bool:
-        return all(unit["link_up"] for unit in json.loads(await self.pairctl(0, "status", "--json")))
+        return all(unit["link_up"] for unit in json.loads(await self.cli(0, "status", "--json")))
 
     async def stop(self) -> None:
         await asyncio.gather(*(array.stop() for array in self._arrays))
@@ -61,16 +61,14 @@ class PairInNetwork:
         """Start the site's array after :meth:`kill`."""
         await self._arrays[site].start()
 
-    async def pairctl(self, site: int, *arguments: str, status: int = 0) -> str:
-        """Run pairctl against a site's array, assert its exit status, and return its output."""
+    async def cli(self, site: int, *arguments: str, status: int = 0) -> str:
+        """Run pairvol against a site's array, assert its exit status, and return its output."""
         url = f"iscsi://{portal(site)}"
-        return await self.network.run(
-            sys.executable, "-m", "initiator_shim.pairctl", "-a", url, *arguments, status=status
-        )
+        return await self.network.run(sys.executable, "-m", "target", "-a", url, *arguments, status=status)
 
     async def both_wait(self, state: str, pair: str = PAIR) -> None:
         """Wait until both arrays report ``state`` for the pair. Fails on timeout."""
-        await asyncio.gather(*(self.pairctl(site, "wait", pair, state) for site in (0, 1)))
+        await asyncio.gather(*(self.cli(site, "wait", pair, state) for site in (0, 1)))
 
     def logs(self) -> str:
         return "\n".join(f"{array.name}:\n{array.process.log_tail(30)}" for array in self._arrays)

@@ -78,10 +78,10 @@ class Administrator:
     async def follow(self, commands: list[Command]) -> None:
         """Run the commands, and paste the output of each ``host add`` on its host, if that host exists."""
         for machine, command in commands:
-            if command.startswith("pairctl volume add"):
+            if command.startswith("pairvol volume add"):
                 await self.until_health(machine, "HEALTHY")  # the command waits only 5 s for the first connection
             output = await self.run(machine, command)
-            added = re.match(rf"pairctl host add {_IQN_PREFIX}(\w+)", command)
+            added = re.match(rf"pairvol host add {_IQN_PREFIX}(\w+)", command)
             if added and added[1] in self._configured:
                 # As in an interactive shell, the "already present" error of an existing session stops nothing.
                 await self.run(added[1], "set +e" + output.partition("# Then log in:")[2])
@@ -91,7 +91,7 @@ class Administrator:
 
     async def until_health(self, site: str, level: str) -> None:
         async def check_level() -> bool:
-            _, report = await self.arrays[site].run("pairctl health")
+            _, report = await self.arrays[site].run("pairvol health")
             assert report.startswith(level), report
             return True
 

@@ -70,12 +70,12 @@ class Installation:
     async def run(self, machine: str, command: str, shown: list[str]) -> None:
         for name, value in sorted(self.values.items()):  # LOGS_WWID before WWID
             command = command.replace(name, value)
-        if command == "systemctl restart pairvol-array":
+        if command == "systemctl restart pairvol":
             await self.until_healthy()  # as the guide tells the reader
         status, output = await (self.arrays | self.hosts)[machine].run(command)
         assert status == 0, f"{machine}$ {command}\n{output}"
         self.outputs[command] = output
-        if command.startswith("pairctl volume add logs"):
+        if command.startswith("pairvol volume add logs"):
             self.values["LOGS_WWID"] = _PLACEHOLDERS["WWID"].findall(output)[0]
         for name, pattern in _PLACEHOLDERS.items():
             if (found := pattern.search(output)) and (name == "TOKEN" or name not in self.values):
@@ -85,12 +85,12 @@ class Installation:
 
     async def until_health(self, status: int) -> None:
         async def has_status() -> bool:
-            return (await self.arrays["berlin"].run("pairctl health"))[0] == status
+            return (await self.arrays["berlin"].run("pairvol health"))[0] == status
 
         try:
-            await wait_until(has_status, within=90, interval=0.2, what=f"exit status {status} of pairctl health")
+            await wait_until(has_status, within=90, interval=0.2, what=f"exit status {status} of pairvol health")
         except Exception as error:
-            error.add_note((await self.arrays["berlin"].run("pairctl health"))[1])
+            error.add_note((await self.arrays["berlin"].run("pairvol health"))[1])
             raise
 
     async def until_healthy(self) -> None:
@@ -114,7 +114,7 @@ class Installation:
             await self.until_health(1)
         elif heading == "Replace a failed disk":
             disk = self.cleanup.enter_context(failing_disk(self.directory, 96 << 20))
-            command = f"pairctl volume replace db --site paris --file {disk.directory}/db.img --force"
+            command = f"pairvol volume move db --site paris --file {disk.directory}/db.img --force"
             await self.run("paris", command, [])
             await self.until_healthy()
             disk.fail()

@@ -31,9 +31,9 @@ async def race(pair: PairInNetwork, hosts: list[Step]) -> None:
 async def arm(pair: PairInNetwork) -> None:
     """Start the arrays, then create and split the quorum pair, so that the first RESERVE wins."""
     await pair.start()
-    await pair.pairctl(0, "create", PAIR)
+    await pair.cli(0, "create", PAIR)
     await pair.both_wait("PAIR")
-    await pair.pairctl(0, "split", PAIR)
+    await pair.cli(0, "split", PAIR)
 
 
 async def test_reserve_race_has_exactly_one_winner(

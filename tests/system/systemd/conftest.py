@@ -46,7 +46,7 @@ def container(booted_container: Container) -> Iterator[Container]:
     cursor = booted_container.run("journalctl --sync; journalctl -n 1 -o cat --show-cursor").rpartition("cursor: ")[2]
     yield booted_container
     booted_container.run(
-        "systemctl stop pairvol-shim pairvol-array; systemctl reset-failed;"
+        "systemctl stop pairvol-shim pairvol; systemctl reset-failed;"
         "rm -rf /etc/pairvol /etc/systemd/system/pairvol-*.d /var/lib/private/pairvol /var/lib/pairvol;"
         "systemctl daemon-reload"
     )

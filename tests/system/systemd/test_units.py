@@ -22,7 +22,7 @@ from tests.support.loop_device import AttachLoop
 from tests.support.pair_of_arrays import write_cdb
 from tests.system.systemd.container import TIMEOUT_SECONDS, UNITS, Container
 
-ARRAY, SHIM = "pairvol-array", "pairvol-shim"
+ARRAY, SHIM = "pairvol serve", "pairvol shim"
 VOLUME = '[[volumes]]\nname = "data"\nsize = "16MiB"\n'
 CHAP_RULE = '[[access]]\nchap_user = "host"\nchap_secret_file = "$CREDENTIALS_DIRECTORY/chap"\n'
 SECRET = "correct horse battery"
@@ -99,9 +99,9 @@ async def test_site_that_root_has_initialised_is_served_and_joined(
     container.run(f"pairvol init berlin --address 127.0.0.1 --iscsi-port {free_port()} --link-port {free_port()}")
     container.run(f"systemctl start {ARRAY}")
     paris = ManagedSite(tmp_path, "paris")
-    assert (await paris.join(json.loads(container.run("pairvol token --json"))["token"]))["status"] == "joined"
+    assert (await paris.join(json.loads(container.run("pairvol site token --json"))["token"]))["status"] == "joined"
     container.run(f"systemctl reload {ARRAY}; systemctl restart {ARRAY}")
-    assert 'peer_site = "paris"' in container.run("pairctl config show")
+    assert 'peer_site = "paris"' in container.run("pairvol config show")
 
 
 async def test_killed_array_is_restarted_with_its_data(container: Container, port: int) -> None:

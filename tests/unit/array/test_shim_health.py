@@ -3,7 +3,7 @@
 from storage_model.health.report import Kind
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from tests.support.array_reload import started_array
 
 

@@ -13,7 +13,7 @@ from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
 from target.configuration.config import parse_config, parse_document
 from target.configuration.credentials import load_access_rules

@@ -3,7 +3,7 @@
 import pytest
 
 from storage_model.errors import UserError
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from target.configuration.config import parse_config
 from target.configuration.options import parse_volume_option
 

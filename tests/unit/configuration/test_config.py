@@ -11,7 +11,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel
-from target.cli.array import argument_parser
+from target.cli.table import load_commands
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig, check_iqn, parse_config, serial_from_iqn
 from target.configuration.monitoring import EventsConfig
@@ -365,7 +365,7 @@ def test_invalid_volume_option_gives_the_exact_error(option: str, line: str) -> 
 
 def test_help_mentions_every_setting() -> None:
     settings = list_settings(VolumeConfig).keys() - {"size", "provisioning"} | list_settings(AccessConfig).keys()
-    assert settings <= set(re.findall(r"[\w-]+", argument_parser().epilog or ""))
+    assert settings <= set(re.findall(r"[\w-]+", load_commands("serve")[0].epilog or ""))
 
 
 def test_volume_attributes_are_parsed() -> None:

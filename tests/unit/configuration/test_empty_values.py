@@ -3,7 +3,7 @@
 import pytest
 
 from storage_model.errors import UserError
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from target.configuration.monitoring import EventsConfig
 from target.configuration.schema import Origin, read_table
 

@@ -6,7 +6,7 @@ import pytest
 
 from storage_model.errors import UserError
 from target.array.served_volume import make_identity
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from target.configuration.config import config_document, parse_config, parse_document
 from target.configuration.options import parse_volume_option
 from target.configuration.reload import volume_changes

@@ -72,7 +72,7 @@ def test_every_recorded_setting_is_compared() -> None:
 def test_edited_configuration_is_refused_with_the_fix(before: str, after: str, message: str) -> None:
     assert before in CONFIG
     conflict, *_ = find_conflicts(parse_config(CONFIG.replace(before, after, 1), "b.toml"), KNOWN).values()
-    assert message in str(conflict) and "pairctl delete" in conflict.fix and "\n" not in str(conflict)
+    assert message in str(conflict) and "pairvol cci pairsplit -S" in conflict.fix and "\n" not in str(conflict)
 
 
 def test_swapped_resized_or_unpaired_replica_is_refused() -> None:

@@ -8,7 +8,7 @@ from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.standards.scsi_target_port_groups import AccessState
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from target.configuration.config import parse_config
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
 

@@ -6,7 +6,8 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from target.cli.array import load_configuration, main
+from target.cli.commands.serve import load_configuration
+from target.cli.main import main
 from target.configuration.config import parse_config
 from target.configuration.monitoring import WebConfig
 from target.configuration.reload import volume_changes

@@ -130,7 +130,7 @@ async def test_invalidation_ends_the_export_and_deletes_the_overlay() -> None:
 async def test_exported_snapshot_is_deleted_only_after_the_unexport() -> None:
     bench = Bench()
     await bench.export()
-    with pytest.raises(UserError, match=r"exported to .*:drill; first run pairctl snapshot unexport db one$"):
+    with pytest.raises(UserError, match=r"exported to .*:drill; first run pairvol snapshot unexport db one$"):
         await bench.snapshots.delete(1)
     bench.store.can_delete = False
     with pytest.raises(Exception, match="read-only file system"):

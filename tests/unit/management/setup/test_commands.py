@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.processes import ROOT, free_port
-from target.cli.array import load_configuration
-from target.cli.pairvol import main
+from target.cli.commands.serve import load_configuration
+from target.cli.main import main
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.management.setup.site_directory import SiteDirectory
@@ -111,7 +111,7 @@ def test_bad_input_gets_one_line_and_changes_nothing(run: Run, refused: Refused,
     expired = replace(JoinToken.decode(token), expires_at=1).encode()
     for line, message in {
         f"{join} 127.0.0.2 {token[:-1]}": "mistyped or incomplete",
-        f"{join} 127.0.0.2 {expired}": "has expired; for a new token, run at berlin: pairvol token",
+        f"{join} 127.0.0.2 {expired}": "has expired; for a new token, run at berlin: pairvol site token",
         f"{join} 127.0.0.1 --link-port {first['link'].split(':')[1]} {token}": "another --address or --link-port",
         f"{join} 127.0.0.2 --link-port 3260 {token}": "cannot share port 3260",
         f"{join} 127.0.0.2 --file db {token}": "give VOLUME=PATH",
@@ -153,7 +153,7 @@ def test_init_that_crashes_at_any_write_is_completed_by_repeating_it(
 
 
 def test_container_starts_an_initialised_site_without_further_options(tmp_path: Path) -> None:
-    for name in ("pairvol", "pairvol-array"):
+    for name in ("pairvol", "pairvol serve"):
         (tmp_path / name).write_text(f'#!/bin/sh\necho {name} "$@"\n')
         (tmp_path / name).chmod(0o755)
 
@@ -162,7 +162,7 @@ def test_container_starts_an_initialised_site_without_further_options(tmp_path: 
         command = ["sh", str(ROOT / "scripts/service/container-entrypoint"), *arguments]
         return subprocess.check_output(command, env=environment, cwd=tmp_path, text=True, timeout=60).strip()
 
-    assert started() == "pairvol-array --portal 0.0.0.0:3260 --state-dir . --volume 1G"
+    assert started() == "pairvol serve --portal 0.0.0.0:3260 --state-dir . --volume 1G"
     assert started("init", "berlin") == "pairvol init berlin"
     SiteDirectory(tmp_path).write({"site": {}})
-    assert started() == "pairvol-array"
+    assert started() == "pairvol serve"

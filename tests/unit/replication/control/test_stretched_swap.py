@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from initiator_shim.pairctl.takeover import TakeoverMethod, plan_takeover
+from initiator_shim.pair_control.takeover import TakeoverMethod, plan_takeover
 from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType

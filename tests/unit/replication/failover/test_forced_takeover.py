@@ -315,16 +315,16 @@ def test_epoch_with_superseded_replica_round_trips() -> None:
 
 
 async def send_with_owner(site: Site, verb: PairOut, owner: Host) -> Answer:
-    """Send the command that ``pairctl --owner`` sends, on a separate nexus."""
+    """Send the command that ``pairvol --owner`` sends, on a separate nexus."""
     claim = encode_claim(owner.nexus)
-    return await Host(site, site.nexus("pairctl"), 1).answer(
+    return await Host(site, site.nexus("pairvol"), 1).answer(
         PairControlOut(verb, parameter_list_length=len(claim)).encode(), claim
     )
 
 
 async def two_hosts_at_b(pair: Pair) -> tuple[Host, Host]:
     hosts = Host(pair.b, pair.b.nexus("owner"), 2), Host(pair.b, pair.b.nexus("other"), 3)
-    for host in (Host(pair.b, pair.b.nexus("pairctl"), 1), *hosts):
+    for host in (Host(pair.b, pair.b.nexus("pairvol"), 1), *hosts):
         host.log_in()
     return hosts
 

@@ -13,7 +13,7 @@ from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
 from target.array.peer import Peer
 from target.array.shared_target import SharedTarget
-from target.cli.array import load_configuration
+from target.cli.commands.serve import load_configuration
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.link.rpc import reject_call
 from target.replication.witness.registers import NoWitness

@@ -9,9 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from initiator_shim.pairctl.commands import takeover as takeover_command
-from initiator_shim.pairctl.display import PairUnit
-from initiator_shim.pairctl.exit_codes import EX_VOLCUR, OK
+from initiator_shim.pair_control.display import PairUnit
+from initiator_shim.pair_control.exit_codes import EX_VOLCUR, OK
 from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRecord, commit_epoch
@@ -24,6 +23,7 @@ from storage_model.protocol.pair_status import ImageState, ImageStatus, PairStat
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
+from target.cli import pair_steps
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyControl
 from target.replication.resync.copy_task import CopyTask
@@ -367,16 +367,16 @@ async def test_damaged_image_changes_no_volume_and_needs_incomplete(interrupted:
 
 async def test_health_suggests_incomplete_only_without_an_image(interrupted: Sites) -> None:
     data = interrupted.b.members["data"]
-    assert f"pairctl takeover {GROUP} --force" in suggested_commands(data.control.status())
+    assert f"pairvol pair takeover {GROUP} --force" in suggested_commands(data.control.status())
     text = health_text(data.control.status())
     assert "a forced takeover would restore it" in text and "--incomplete" not in text
     await interrupted.b.snapshots.invalidate("log", "no space")
-    assert f"pairctl takeover {GROUP} --force --incomplete" in suggested_commands(data.control.status())
+    assert f"pairvol pair takeover {GROUP} --force --incomplete" in suggested_commands(data.control.status())
     assert "was dropped; volume log: no space" in health_text(data.control.status())
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
-async def test_pairctl_waits_for_the_restore_and_reports_its_result(
+async def test_cli_waits_for_the_restore_and_reports_its_result(
     interrupted: Sites, monkeypatch: pytest.MonkeyPatch, is_broken: bool
 ) -> None:
     b, volume, lines = interrupted.b, interrupted.b.members["log"].disk.volume, list[str]()
@@ -388,14 +388,14 @@ async def test_pairctl_waits_for_the_restore_and_reports_its_result(
         lines.append(line)
         volume.release("write")
 
-    monkeypatch.setattr(takeover_command, "find_pairs", find_pairs)
-    monkeypatch.setattr(takeover_command, "POLL_SECONDS", 0)
+    monkeypatch.setattr(pair_steps, "find_pairs", find_pairs)
+    monkeypatch.setattr(pair_steps, "POLL_SECONDS", 0)
     before = await find_pairs()
     if is_broken:
         volume.fail("write")
     volume.hold("write")
     await interrupted.take_over(b)
-    exit_code = await takeover_command.wait_for_restore(Mock(), before[:1], 1, report)
+    exit_code = await pair_steps.wait_for_restore(Mock(), before[:1], 1, report)
     assert re.fullmatch(r"takeover: restoring the resync image: [1-9]\d %", lines[0])
     assert exit_code == (EX_VOLCUR if is_broken else OK)
     assert ("cannot restore the resync image: EIO" if is_broken else "rescan the hosts") in lines[-1]

@@ -5,8 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from initiator_shim.pairctl.health_view import format_health, format_status
-from storage_model.health.evaluate import evaluate_health, select_pairs
+from storage_model.health.evaluate import evaluate_health, select_volumes
 from storage_model.health.facts import (
     CauseKind,
     CertificateFacts,
@@ -23,6 +22,7 @@ from storage_model.health.report import Health, Kind, Level
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from target.cli.health_view import format_health, format_status
 from tests.support.health import P_VOL
 
 GIB, DAY = 1 << 30, 86400
@@ -96,7 +96,7 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
         "  witness   192.0.2.9:2379 has refused connections since 01:40:00",
         "  db        hosts are refused at paris since 03:12:09;"
         " this replica may be stale, if berlin has continued alone",
-        "  If berlin is certainly off: pairctl takeover shop --force",
+        "  If berlin is certainly off: pairvol pair takeover shop --force",
     ]
     assert Health.from_json(health.as_json()) == health
 
@@ -105,7 +105,7 @@ def test_survivor_is_at_risk_and_has_the_only_current_replica() -> None:
     health = evaluate(CUT_OFF, None, replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.PEER_STALE))
     assert (health.level, kinds(health)) == (Level.AT_RISK, [Kind.LINK_DOWN, Kind.STALE, Kind.ONLY_REPLICA])
     assert health.findings[-1].describe() == "paris has the only current replica; stopping paris stops service"
-    assert commands(health) == ["pairctl site replace berlin"]
+    assert commands(health) == ["pairvol site replace berlin"]
 
 
 def test_target_of_a_copy_reports_the_progress_and_that_it_depends_on_the_peer() -> None:
@@ -123,9 +123,9 @@ def test_pairs_with_the_same_problem_share_one_finding_and_can_be_selected() -> 
     health = evaluate(replace(PARIS, volumes=many), None, split)
     assert health.findings[0].subject == "v0, v1, v2 and 253 more" and len(commands(health)) == 256
     assert len(format_health(health)) == 6
-    selected = select_pairs(health, ["p7"])
+    selected = select_volumes(health, ["v7"])
     assert [finding.volumes for finding in selected.findings] == [("v7",)] * 2
-    assert commands(selected) == ["pairctl resync p7"]
+    assert commands(selected) == ["pairvol pair resync p7"]
 
 
 def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
@@ -136,7 +136,7 @@ def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
     writable = replace(split, flags=split.flags | StatusFlag.S_VOL_WRITABLE)
     assert first_condition(PARIS, split) == "To resume, at paris"
     assert first_condition(PARIS, writable) == "To resume and discard all writes at berlin, at paris"
-    survivor = replace(PARIS, link=replace(LINK, is_up=False, rebuild_commands=("pairctl resync shop --good p",)))
+    survivor = replace(PARIS, link=replace(LINK, is_up=False, rebuild_commands=("pairvol pair resync shop --good p",)))
     fenced = with_volume(survivor, replace(DB, service=Service.REFUSED, is_current=False))
     assert first_condition(survivor, SUSPENDED) == "To rebuild it from paris"
     assert first_condition(fenced, SUSPENDED) == "If the data of berlin is lost, to rebuild it from paris"
@@ -158,7 +158,7 @@ def test_offline_replica_is_no_service_at_its_site_and_a_risk_at_the_other() -> 
     offline = replace(DB, service=Service.OFFLINE, cause="db.vol is missing", is_current=False)
     here = evaluate(with_volume(PARIS, offline), BERLIN, replace(SUSPENDED, host_service=HostService.OFFLINE))
     assert here.format_headline() == "NO SERVICE at paris: db"
-    assert commands(here) == ["pairctl reload", "pairctl volume replace db --site paris"]
+    assert commands(here) == ["pairvol config reload", "pairvol volume move db --site paris"]
     there = evaluate(
         replace(PARIS, link=replace(LINK, pairs_only_here=("db",))), with_volume(BERLIN, offline), SUSPENDED
     )
@@ -168,14 +168,14 @@ def test_offline_replica_is_no_service_at_its_site_and_a_risk_at_the_other() -> 
 
 def test_new_disk_is_suggested_only_for_the_time_when_the_peer_is_connected() -> None:
     lines = format_health(evaluate(with_volume(CUT_OFF, replace(DB, service=Service.OFFLINE)), None, SUSPENDED))
-    assert "  If the disk at paris is lost, once berlin is connected: pairctl volume replace db --site paris" in lines
+    assert "  If the disk at paris is lost, once berlin is connected: pairvol volume move db --site paris" in lines
 
 
 def test_new_disk_for_the_only_current_replica_names_the_loss_and_has_force() -> None:
     status = replace(SUSPENDED, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_STALE)
     lines = format_health(evaluate(with_volume(PARIS, replace(DB, service=Service.OFFLINE)), status=status))
     assert any(
-        each.endswith("and with it the writes that berlin lacks: pairctl volume replace db --site paris --force")
+        each.endswith("and with it the writes that berlin lacks: pairvol volume move db --site paris --force")
         for each in lines
     )
 
@@ -183,11 +183,11 @@ def test_new_disk_for_the_only_current_replica_names_the_loss_and_has_force() ->
 def test_stalled_replica_gets_a_new_disk_instead_of_a_resync() -> None:
     status = replace(SUSPENDED, flags=MIRRORED.flags | StatusFlag.PEER_STALE)
     health = evaluate(peer=with_volume(BERLIN, replace(DB, disk=DiskState.STALLED)), status=status)
-    assert commands(health) == ["pairctl volume replace db --site berlin"]
+    assert commands(health) == ["pairvol volume move db --site berlin"]
 
 
 def test_restore_of_an_invalid_snapshot_can_only_be_aborted() -> None:
-    command = "pairctl snapshot restore db one"
+    command = "pairvol snapshot restore db one"
     volume = replace(
         DB, service=Service.REFUSED, cause_kind=CauseKind.RESTORE, restore_command=command, can_continue_restore=False
     )
@@ -197,7 +197,7 @@ def test_restore_of_an_invalid_snapshot_can_only_be_aborted() -> None:
 
 def test_no_new_disk_is_suggested_for_a_volume_that_is_offline_because_of_its_group() -> None:
     offline = replace(DB, service=Service.OFFLINE, cause="shop needs logs", cause_kind=CauseKind.GROUP)
-    assert commands(evaluate(with_volume(PARIS, offline), BERLIN, SUSPENDED)) == ["pairctl reload"]
+    assert commands(evaluate(with_volume(PARIS, offline), BERLIN, SUSPENDED)) == ["pairvol config reload"]
 
 
 def test_split_brain_has_the_only_resync_commands_of_its_group() -> None:
@@ -206,15 +206,15 @@ def test_split_brain_has_the_only_resync_commands_of_its_group() -> None:
     db = replace(logs, pair_name="db", flags=logs.flags | StatusFlag.SPLIT_BRAIN)
     lines = format_health(evaluate_health(paris, BERLIN, {"db": db, "logs": logs}, 0.0))
     assert "use the data of paris, so choosing berlin also discards what they write now" in lines[1]
-    assert [line for line in lines if "pairctl" in line] == [
-        "  To keep the data of paris: pairctl resync shop --good p",
-        "  To keep the data of berlin: pairctl resync shop --good s",
+    assert [line for line in lines if "pairvol" in line] == [
+        "  To keep the data of paris: pairvol pair resync shop --good p",
+        "  To keep the data of berlin: pairvol pair resync shop --good s",
     ]
 
 
 def test_witness_is_replaced_after_the_lost_peer() -> None:
     paris = replace(CUT_OFF, witness=WitnessFacts(is_needed=True, reason="Connection refused"))
-    fix = "  If the witness is lost for good, after berlin has returned or been replaced: pairctl witness set URL"
+    fix = "  If the witness is lost for good, after berlin has returned or been replaced: pairvol witness set URL"
     assert fix in format_health(evaluate(paris, None, SUSPENDED))
 
 
@@ -236,16 +236,16 @@ def test_standby_replica_is_healthy_until_its_p_vol_is_unreachable() -> None:
     assert evaluate(with_volume(PARIS, standby), BERLIN, armed).level is Level.HEALTHY
     lost = replace(passive, state=PairState.PSUE, flags=StatusFlag.CONFIGURED, host_service=HostService.NONE)
     health = evaluate(with_volume(CUT_OFF, standby), None, lost)
-    assert (health.level, commands(health)) == (Level.NO_SERVICE, ["pairctl takeover shop --force"])
+    assert (health.level, commands(health)) == (Level.NO_SERVICE, ["pairvol pair takeover shop --force"])
 
 
 def test_interrupted_commands_are_reported() -> None:
     unpaired = replace(MIRRORED, role=PairRole.SMPL, state=PairState.SMPL, protection=Protection.NONE)
-    assert commands(evaluate(status=unpaired)) == ["pairctl create db"]
+    assert commands(evaluate(status=unpaired)) == ["pairvol cci paircreate db"]
     one_sided = evaluate(replace(PARIS, link=replace(LINK, pairs_only_at_peer=("logs",))))
     assert one_sided.summary == "logs: the pair is configured at berlin, but not at paris"
     grown = with_volume(PARIS, replace(DB, peer_size_bytes=200 * GIB))
-    assert commands(evaluate(grown)) == ["pairctl volume grow db 200GiB"]
+    assert commands(evaluate(grown)) == ["pairvol volume grow db 200GiB"]
 
 
 @pytest.mark.parametrize("peer_size_bytes", [None, DB.size_bytes, 200 * GIB])
@@ -261,7 +261,7 @@ def test_witness_problem_of_one_site_names_that_site_and_does_not_suggest_a_new_
     assert health.list_causes() == ("witness: 192.0.2.9:2379 has failed (no response in time); seen from berlin",)
     assert not commands(health)
     both = evaluate(replace(PARIS, witness=failed), replace(BERLIN, witness=failed))
-    assert (kinds(both), commands(both)) == ([Kind.WITNESS_UNUSABLE], ["pairctl witness set URL"])
+    assert (kinds(both), commands(both)) == ([Kind.WITNESS_UNUSABLE], ["pairvol witness set URL"])
 
 
 def test_failed_endpoint_is_a_risk_although_the_witness_is_usable() -> None:
@@ -293,7 +293,7 @@ def test_certificate_that_both_sites_use_is_reported_once(days: int, texts: list
     certificates = (CertificateFacts("link certificate of berlin", days * DAY),)
     health = evaluate(replace(PARIS, link_certificates=certificates), replace(BERLIN, link_certificates=certificates))
     assert [finding.text for finding in health.findings] == [f"the link certificate of berlin {each}" for each in texts]
-    assert commands(health)[:1] == ["pairctl link rekey"] * len(texts)
+    assert commands(health)[:1] == ["pairvol site rekey link"] * len(texts)
 
 
 def test_slow_disk_and_stale_lun_sessions_of_the_peer_are_reported() -> None:
@@ -331,5 +331,5 @@ def test_takeovers_at_both_sites_are_a_split_brain_without_a_resync_command(seen
     fenced = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.PEER_SUPERSEDED | StatusFlag.ROLLED_BACK | seen)
     health = evaluate(paris, with_volume(BERLIN, replace(DB, has_taken_over=True)), fenced)
     assert Kind.SPLIT_BRAIN in kinds(health) and Kind.ONLY_REPLICA not in kinds(health)
-    assert commands(health) == ["pairctl delete db --force && pairctl create db --overwrite"]
+    assert commands(health) == ["pairvol cci pairsplit -S db --force && pairvol cci paircreate db --overwrite"]
     assert "has an earlier state" not in "".join(format_health(health))

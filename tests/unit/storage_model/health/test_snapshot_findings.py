@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pairctl.health_view import format_health
 from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import FileSystemFacts, LinkFacts, SiteFacts, SnapshotFacts, VolumeFacts
 from storage_model.health.report import Kind
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ImageState, ImageStatus
 from target.array.health import measure_file_systems
+from target.cli.health_view import format_health
 from tests.support.health import P_VOL
 
 GIB = 1 << 30
@@ -38,7 +38,7 @@ def test_valid_snapshot_is_healthy_and_its_space_is_shown() -> None:
 )
 def test_problem_is_a_finding_with_a_command(changes: dict, finding: str, command: str) -> None:
     text = describe(replace(NIGHTLY, **changes))
-    assert text.startswith("AT RISK") and finding in text.splitlines()[0] and f": pairctl {command}" in text
+    assert text.startswith("AT RISK") and finding in text.splitlines()[0] and f": pairvol {command}" in text
 
 
 @pytest.mark.parametrize("state", [PairState.COPY, PairState.PAIR])
@@ -59,13 +59,13 @@ def test_dropped_local_resync_image_is_one_finding(recorded: str) -> None:
 
 
 def test_deletion_that_would_serve_a_half_restored_volume_is_suggested_with_a_warning() -> None:
-    assert "served half restored): pairctl" in describe(replace(NIGHTLY, problem="damaged", is_restore_failed=True))
+    assert "served half restored): pairvol" in describe(replace(NIGHTLY, problem="damaged", is_restore_failed=True))
 
 
 def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
     disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("db",))
     assert "snapshots will become invalid below 4.0 GiB" in describe(NIGHTLY, disk)
-    assert "To free up to 1.0 GiB: pairctl snapshot delete shop nightly --site paris --force" in describe(NIGHTLY, disk)
+    assert "To free up to 1.0 GiB: pairvol snapshot delete shop nightly --site paris --force" in describe(NIGHTLY, disk)
     for harmless in (replace(disk, free_bytes=9 * GIB), replace(disk, snapshot_volumes=())):
         assert describe(NIGHTLY, harmless).startswith("HEALTHY")
 

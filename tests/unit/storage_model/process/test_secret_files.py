@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.__main__ import parse_arguments
 from initiator_shim.chap_arguments import load_chap_credentials
-from initiator_shim.pairctl.arguments import argument_parser
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, SecretSource, check_secret_file
 from storage_model.process.secret_files import read_secret
+from target.cli.arguments import argument_parser, parse_arguments
 from target.configuration.credentials import load_witness
 from target.configuration.witness import parse_witness
 from target.volumes.encrypted_volume import KeyFile
@@ -91,7 +90,7 @@ def _shim(directory: Path) -> tuple[Path, Callable[[], object]]:
     return path, lambda: parse_arguments(["--chap-user", "shim", "--chap-secret-file", str(path)])
 
 
-def _pairctl(directory: Path) -> tuple[Path, Callable[[], object]]:
+def _cli(directory: Path) -> tuple[Path, Callable[[], object]]:
     path = _secret(directory)
     arguments = ["-a", "iscsi://127.0.0.1:1", "status", "--chap-user", "ctl", "--chap-secret-file", str(path)]
     return path, lambda: load_chap_credentials(argument_parser().parse_args(arguments))
@@ -109,7 +108,7 @@ def _volume_key(directory: Path) -> tuple[Path, Callable[[], object]]:
     return directory / "data.img.key", lambda: KeyFile.open(directory / "data.img")
 
 
-@pytest.mark.parametrize("prepare", [_any_secret, _shim, _pairctl, _witness_private_key, _volume_key])
+@pytest.mark.parametrize("prepare", [_any_secret, _shim, _cli, _witness_private_key, _volume_key])
 def test_mode_0440_is_accepted_only_with_the_acl_of_a_credential(
     prepare: Callable[[Path], tuple[Path, Callable[[], object]]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

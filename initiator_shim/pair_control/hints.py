@@ -1,0 +1,134 @@
+"""Recovery hints: the next command to suggest after a rejected request."""
+
+from datetime import datetime
+
+from storage_model.pair.change_log import describe_lost_record
+from storage_model.pair.states import PairRole, Refusal
+from storage_model.protocol.pair_json import advise_resync, format_resync_command, good_side, sides_needing_force
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+_HINTS_BY_VERB = {
+    ("create", Refusal.RECORD_LOST): (
+        "; create the pair from the array that has the data, or add --force --overwrite to discard that data"
+    ),
+    ("delete", Refusal.OWNED): "; use --force to delete the pair anyway, after which any host can write",
+    ("delete", Refusal.RESERVED): "; use --force to drop them too, after which fenced hosts can write again",
+    ("delete", Refusal.PEER_UNREACHABLE): (
+        "; if its site is lost, keep the pair and run pairvol site replace {peer}. Otherwise use --force to delete the"
+        " pair, with its reservations, on this array only"
+    ),
+    ("delete", Refusal.NOT_CONFIGURED): (
+        "; if its disk is lost, keep the pair and run the volume move command that pairvol health shows. Otherwise"
+        " use --force to delete the pair, with its reservations, on this array only"
+    ),
+    ("resync", Refusal.IS_S_VOL): "; run this on the P-VOL's array, {peer}, or swap roles with -swaps",
+    ("resync", Refusal.IS_P_VOL): "; run this on the S-VOL's array, {peer}, or swap roles with -swapp --peer",
+    ("resync", Refusal.MIRRORING): "",
+    ("verify", Refusal.IS_S_VOL): "; run this at {peer}",
+    ("takeover", Refusal.STALE): "; use --incomplete to promote it anyway",
+    ("takeover", Refusal.PEER_REACHABLE): "; omit --force",
+    ("takeover", Refusal.PEER_UNREACHABLE): "; if it is lost, run pairvol pair takeover {name} --force",
+}
+_DEFAULT_HINTS = {
+    Refusal.NOT_PAIRED: "; create the pair with pairvol cci paircreate {cci_name}",
+    Refusal.COPYING: "; wait for the copy with pairvol pair wait {name}",
+    Refusal.MIRRORING: "; suspend it with pairvol pair split {name}",
+    Refusal.EPOCH_CHANGED: "; check pairvol status, then retry",
+    Refusal.ALREADY_SUSPENDED: "; resume replication with pairvol pair resync {name}",
+    Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
+    Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
+    Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
+    Refusal.RECORD_LOST: "; only the surviving replica can be the source; see pairvol status at its site",
+    Refusal.OFFLINE: "; see pairvol health for the cause and the commands that repair it",
+    Refusal.STALE: "; to use it anyway, run pairvol pair resync {name} --from SITE --incomplete --force",
+    Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
+    Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
+    Refusal.IN_DOUBT: "; it is resolved when the link is back up",
+    Refusal.NO_VOTE: "; check pairvol status, then retry",
+    Refusal.NOT_ADMIN: "; run pairvol on the array's machine, or add admin = true to its [[access]] rule",
+    Refusal.BUSY: "; retry",
+    Refusal.RESTORING: "; see pairvol status",
+    Refusal.HAS_DATA: "; to discard that data, add --overwrite",
+    Refusal.HAS_HOSTS: "; log them out (pairvol status -v lists them), or add --overwrite",
+    Refusal.WRONG_DIRECTION: (
+        "; to copy in the other direction, run the same command at {peer_name}. To discard the data, add --overwrite"
+    ),
+    Refusal.FENCES_DIFFER: "; choose one with --fence",
+    Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
+}
+_NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCONSISTENT, Refusal.ROLLED_BACK)
+_ISOLATION_ADVICE = "free space in that directory or repair its disk, and the array rejoins by itself"
+
+
+def resync_hint(status: PairStatus, name: str = "") -> str:
+    """Return the resync command to suggest for a suspended pair that needs an explicit resync source.
+
+    ``name`` is the pair or group in the command; the default is the pair of ``status``.
+    """
+    name = name or status.selector
+    commands = {
+        side: format_resync_command(name, _argument_of(status, side), is_incomplete=is_incomplete)
+        for side, is_incomplete in advise_resync(status).items()
+    }
+    if len(commands) > 1:
+        return " or ".join(f"{each} (keep the data of {_site_of(status, side)})" for side, each in commands.items())
+    ((side, command),) = commands.items()
+    return command if good_side(status) else f"{command}, because only {_site_of(status, side)} has complete data"
+
+
+def _site_of(status: PairStatus, side: str) -> str:
+    is_local = (side == "p") is (status.role is PairRole.P_VOL)
+    return status.sites.of(status.serial if is_local else status.peer_serial)
+
+
+def _argument_of(status: PairStatus, side: str) -> str:
+    """Return the word by which a command names the site of ``side``."""
+    is_local = (side == "p") is (status.role is PairRole.P_VOL)
+    return (status.site or status.serial) if is_local else (status.peer_site or status.peer_serial)
+
+
+def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: str = "") -> str:
+    """Return the hint to append to a refusal's message, or "". ``status`` is the pair's status before the command.
+
+    ``name`` is the group, if the command applied to one.
+    """
+    if refusal is None:
+        return ""
+    if refusal is Refusal.ISOLATED or (status.is_isolated and refusal is Refusal.PEER_UNREACHABLE):
+        cause = "" if refusal is Refusal.ISOLATED else f", because {Refusal.ISOLATED.text}"
+        return f"{cause}; {_ISOLATION_ADVICE}; until then, use {status.sites.peer}"
+    if refusal is Refusal.NOT_PAIRED and status.flags & StatusFlag.ROLLED_BACK:
+        return f"; {describe_lost_record('it was created before', status.peer_name)}"
+    cci_name = name or status.cci_selector
+    name, good = name or status.selector, good_side(status)
+    is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
+    if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
+        hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
+        peer = status.peer_site or status.peer_serial
+        return hint.format(peer=peer, peer_name=status.peer_name, name=name, cci_name=cci_name)
+    valid = f"; only {_site_of(status, good)} is a valid source" if good else ""
+    link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
+    return f"{valid}; run {resync_hint(status, name)}{link}"
+
+
+def general_hint(refusal: Refusal | None) -> str:
+    """Return the hint for a refusal of a command that does not concern a pair, or ""."""
+    return "" if refusal is None else _DEFAULT_HINTS.get(refusal, "").format(name="NAME", cci_name="NAME")
+
+
+def _link_down_hint(status: PairStatus) -> str:
+    """Return the suffix for a resync hint while the link is down: the operator must wait until the peer is reachable.
+
+    A resync needs the link, because both arrays must agree on which replica is the source.
+    """
+    return f", once {status.peer_name} is reachable: the link to it is down"
+
+
+def format_suspended_since(status: PairStatus) -> str:
+    """Return " since TIME" for the failure that suspended the pair, or "" if the time is unknown.
+
+    The time comes from the array's clock and is shown in the local time zone.
+    """
+    if not status.suspended_at:
+        return ""
+    return f" since {datetime.fromtimestamp(status.suspended_at).isoformat(' ')}"

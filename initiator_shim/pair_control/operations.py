@@ -1,0 +1,466 @@
+"""The operations of ``pairvol pair`` and ``pairvol cci``: list, change and take over an array's pairs. [C]"""
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from initiator_shim.initiator.command_executor import CommandExecutor
+from initiator_shim.initiator.logical_units import report_luns
+from initiator_shim.pair_client import (
+    PairRefused,
+    report_array,
+    report_pair_names,
+    report_pair_status,
+    send_pair_control,
+)
+from initiator_shim.pair_control.display import PairUnit, is_in_target_state
+from initiator_shim.pair_control.exit_codes import (
+    EX_EWSUSE,
+    EX_INVSTP,
+    EX_VOLCUR,
+    OK,
+    exit_code_text,
+    refusal_exit_code,
+)
+from initiator_shim.pair_control.hints import format_suspended_since, refusal_hint
+from initiator_shim.pair_control.takeover import (
+    TakeoverImpossible,
+    TakeoverMethod,
+    TakeoverPlan,
+    TakeoverResult,
+    plan_takeover,
+    takeover_exit_code,
+)
+from storage_model.nexus import ITNexus
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.pair_cdb import (
+    RATE_LENGTH,
+    PairControlOut,
+    PairOption,
+    PairOut,
+    encode_claim,
+    encode_copy_rate,
+)
+from storage_model.protocol.pair_json import good_side, sides_needing_force
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, mark_shared_names
+
+_VERBS = {
+    PairOut.CREATE: (PairVerb.CREATE, PairVerb.CREATE),
+    PairOut.SPLIT: (PairVerb.SPLIT, PairVerb.SPLIT),
+    PairOut.RESYNC: (PairVerb.RESYNC, PairVerb.RECOVER),
+    PairOut.SWAP_RESYNC: (PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER),
+    PairOut.DELETE: (PairVerb.DELETE, PairVerb.DELETE),
+}
+"""The two pair state transitions for each service action: without and with an explicit resync source (``--good``)."""
+
+_DELETED_ON_BOTH = "on both arrays"
+_DELETED_LOCALLY = "on this array only, because the pair is disconnected; {peer} deletes it after reconnecting"
+_NONE_CHANGED = "no pair of the group was changed"
+
+
+@dataclass(frozen=True, slots=True)
+class Reporter:
+    """The messages of one operation, such as ``resync``, to the operator. ``write`` prints one line.
+
+    Exit statuses are always CCI's. Messages include them only if ``is_cci``.
+    """
+
+    verb: str
+    write: Callable[[str], None]
+    is_cci: bool = False
+
+    def note(self, name: str, text: str) -> None:
+        """Report ``text`` about the pair or group ``name``."""
+        self.write(f"{self.verb} {name}: {text}")
+
+    def fail(self, name: str, exit_code: int, text: str) -> int:
+        """Report a failure, and return its ``exit_code``."""
+        self.note(name, f"{exit_code} {exit_code_text(exit_code)}: {text}" if self.is_cci else text)
+        return exit_code
+
+
+async def find_pairs(executor: CommandExecutor, timeout: float, names: Collection[str] = ()) -> list[PairUnit]:
+    """Return the LUNs that have a pair configured, in any state including SMPL.
+
+    If ``names`` is given, pairs may be left out unless they or their groups have one of those names.
+    """
+    luns = await report_luns(executor, timeout)
+    if names and len(luns) > 1:
+        with suppress(PairRefused):  # the first LUN is not a volume, or has just been removed
+            listed = await report_pair_names(executor, luns[0], timeout)
+            # Include the groups that are named after those pairs, so that ``mark_shared_names`` sees them.
+            wanted = {*names, *(pair for _, pair, group in listed if group in names)}
+            luns = sorted(lun for lun, pair, group in listed if pair in names or group in wanted)
+    found: dict[int, PairStatus] = {}
+    for lun in luns:
+        try:
+            status = await report_pair_status(executor, lun, timeout)
+        except PairRefused as refused:
+            if refused.sense is None:
+                raise
+            continue  # not a volume, or a volume without a configured pair
+        if status.flags & StatusFlag.CONFIGURED:
+            found[lun] = status
+    return list(map(PairUnit, found, mark_shared_names(found.values())))
+
+
+def select_changed(units: Sequence[PairUnit], command: PairControlOut) -> Sequence[PairUnit]:
+    """Return the pairs that are not in the target state of ``command``. If all are, return all, to get the refusal."""
+    return [unit for unit in units if not is_in_target_state(command, unit.status)] or units
+
+
+def check_change(units: Sequence[PairUnit], command: PairControlOut, report: Reporter) -> int:
+    """Report a refusal of ``command`` that the status of the pairs predicts. Return its exit status, or OK."""
+    is_forced_delete = command.service_action is PairOut.DELETE and PairOption.FORCE in command.options
+    for unit in units:
+        status, refusal = unit.status, _predict_refusal(command, unit.status)
+        if refusal is Refusal.MIRRORING and command.service_action is PairOut.SWAP_RESYNC and status.arbiter:
+            refusal = None if status.role is PairRole.S_VOL else refusal  # a failover-ready pair swaps in PAIR
+        if refusal is None and not (_is_connected(unit) or is_forced_delete):
+            refusal = Refusal.PEER_UNREACHABLE
+        if refusal is not None:
+            return _report_refusal(report, status.pair_name, refusal, refusal.describe(status.sites), status)
+    return OK
+
+
+async def change_pairs(
+    executor: CommandExecutor,
+    units: Sequence[PairUnit],
+    command: PairControlOut,
+    timeout: float,
+    report: Reporter,
+) -> int:
+    """Send ``command`` to one pair, or atomically to a group, and return the exit status.
+
+    Pairs of a group that are already in the target state are skipped. If the state of any other pair does not allow
+    the command, no pair is changed.
+    """
+    group = _common_group_name(units)
+    units = select_changed(units, command)
+    # Without a link, a resync may accept a rebuilt peer, which first suspends the pairs that await a tiebreak.
+    may_suspend = command.good_side is not Side.NONE and not any(map(_is_connected, units))
+    for unit in units if group and not may_suspend else ():
+        refusal = _predict_refusal(command, unit.status)
+        if refusal is not None:
+            text = f"{refusal.describe(unit.status.sites)}; {_NONE_CHANGED}"
+            return _report_refusal(report, unit.status.pair_name, refusal, text, unit.status)
+    if group and _needs_separate_deletes(command, units):
+        return await _delete_one_by_one(executor, units, command, timeout, report)
+    addressed, *_ = units
+    if group:
+        command = replace(command, options=command.options | PairOption.GROUP)
+    try:
+        await send_pair_control(executor, addressed.lun, command, b"", timeout)
+    except PairRefused as refused:
+        name, text = group or addressed.status.pair_name, _describe_refusal(refused, addressed.status, group)
+        damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
+        if len({good_side(status) for status in damaged}) > 1:
+            text += "; its pairs need different resync sources, so resync them one by one"
+            name, group = damaged[0].pair_name, ""
+        status = damaged[0] if damaged else addressed.status
+        return _report_refusal(report, name, refused.refusal, text, status, is_group=bool(group))
+    return OK
+
+
+def check_copy_finished(units: Sequence[PairUnit], report: Reporter) -> int:
+    """Return the exit status after ``--wait``, which is an error if a fault has interrupted the copy."""
+    failed = [unit.status.pair_name for unit in units if unit.status.state is PairState.PSUE]
+    if failed:
+        return report.fail(", ".join(failed), EX_EWSUSE, "an error has suspended the pair; see pairvol health")
+    return OK
+
+
+async def list_dropped_reservations(
+    executor: CommandExecutor, units: Sequence[PairUnit], timeout: float
+) -> dict[str, str]:
+    """Return a description of the reservations or the owner that a forced delete would drop, by pair name."""
+    reserved: dict[int, str] = {}
+    with suppress(PairRefused):
+        reserved = {each.lun: each.reserved for each in (await report_array(executor, units[0].lun, timeout)).units}
+    return {
+        unit.status.pair_name: dropped
+        for unit in units
+        if (dropped := _describe_protection(unit.status, reserved.get(unit.lun, "")))
+    }
+
+
+def _describe_protection(status: PairStatus, reserved: str) -> str:
+    if status.owner is not None:
+        return f"the owner {status.owner.initiator_name}"
+    return reserved and f"the reservation state ({reserved})"
+
+
+def _needs_separate_deletes(command: PairControlOut, units: Sequence[PairUnit]) -> bool:
+    """Return True if ``command`` is a forced delete and only some of the pairs are connected to the peer.
+
+    One atomic group change cannot cover both connected and disconnected pairs, so each pair is deleted on its own.
+    """
+    forced = command.service_action is PairOut.DELETE and PairOption.FORCE in command.options
+    return forced and len({_is_connected(unit) for unit in units}) > 1
+
+
+def _is_connected(unit: PairUnit) -> bool:
+    return StatusFlag.LINK_UP in unit.status.flags
+
+
+async def _delete_one_by_one(
+    executor: CommandExecutor,
+    units: Sequence[PairUnit],
+    command: PairControlOut,
+    timeout: float,
+    report: Reporter,
+) -> int:
+    """Delete each pair separately and report each result. Returns the first nonzero exit status, or 0."""
+    first = OK
+    for unit in units:
+        name, sites = unit.status.pair_name, unit.status.sites
+        try:
+            await send_pair_control(executor, unit.lun, command, b"", timeout)
+        except PairRefused as refused:
+            exit_code = _report_refusal(
+                report, name, refused.refusal, refused.describe(sites), unit.status, "; it was not changed"
+            )
+            first = first or exit_code
+        else:
+            where = _DELETED_ON_BOTH if _is_connected(unit) else _DELETED_LOCALLY.format(peer=sites.peer)
+            report.note(name, f"deleted {where}")
+    return first
+
+
+def _common_group_name(units: Sequence[PairUnit]) -> str:
+    """Return the name of the group that all the pairs belong to; "" for a single pair or mixed groups."""
+    names = {unit.status.group_name for unit in units}
+    return names.pop() if len(units) > 1 and len(names) == 1 else ""
+
+
+def _describe_refusal(refused: PairRefused, status: PairStatus, group: str) -> str:
+    """Return the message for the refusal of a command to the pair of ``status``, or to ``group`` unless that is ""."""
+    text, unknown = refused.describe(status.sites), (None, Refusal.NO_VOTE, Refusal.IN_DOUBT, Refusal.ISOLATED)
+    return f"{text}; {_NONE_CHANGED}" if group and refused.refusal not in unknown else text
+
+
+def _predict_refusal(command: PairControlOut, status: PairStatus) -> Refusal | None:
+    verb = _VERBS[command.service_action][command.good_side is not Side.NONE]
+    outcome = TRANSITIONS[(status.role, status.state), verb]
+    return outcome if isinstance(outcome, Refusal) else None
+
+
+def _report_refusal(
+    report: Reporter,
+    name: str,
+    refusal: Refusal | None,
+    text: str,
+    status: PairStatus,
+    rest: str = "",
+    *,
+    is_group: bool = False,
+) -> int:
+    hint = refusal_hint(report.verb, refusal, status, name if is_group else "")
+    return report.fail(name, refusal_exit_code(refusal), f"{text}{hint}{rest}")
+
+
+async def take_over(
+    executor: CommandExecutor,
+    units: Sequence[PairUnit],
+    timeout: float,
+    report: Reporter,
+    *,
+    force: bool = False,
+    incomplete: bool = False,
+    owner: ITNexus | None = None,
+) -> dict[str, int]:
+    """Make the local replicas the P-VOLs, and return the exit status of each pair by name.
+
+    A takeover is planned for every pair before any pair is changed. If one pair cannot be taken over, no pair is
+    changed, and the result contains only that pair.
+    """
+    plans: list[tuple[PairUnit, TakeoverPlan]] = []
+    for unit in units:
+        try:
+            plans.append((unit, plan_takeover(unit.status, force=force)))
+        except TakeoverImpossible as error:
+            return {unit.status.pair_name: report.fail(unit.status.pair_name, error.exit_code, str(error))}
+    group = _common_group_name(units)
+    if group:
+        return await _take_over_group(executor, group, plans, timeout, report, incomplete=incomplete, owner=owner)
+    results: dict[str, int] = {}
+    for unit, plan in plans:
+        exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=owner)
+        results[unit.status.pair_name] = exit_code or plan.result
+        if exit_code:
+            break
+    return results
+
+
+async def _take_over_pair(
+    executor: CommandExecutor,
+    unit: PairUnit,
+    plan: TakeoverPlan,
+    timeout: float,
+    report: Reporter,
+    *,
+    incomplete: bool,
+    owner: ITNexus | None,
+) -> int:
+    """Execute the takeover plan of one pair. Returns 0 on success, otherwise the exit status."""
+    if plan.method is TakeoverMethod.NONE:
+        return 0
+    if plan.method is TakeoverMethod.FORCE:
+        options = PairOption.FORCE if incomplete else PairOption.NONE
+        exit_code = await _send_takeover_step(
+            executor, unit, PairControlOut(PairOut.TAKEOVER, options), timeout, report, owner
+        )
+        if not exit_code:
+            _warn_of_data_loss(report, unit.status)
+        return exit_code
+    split = plan.method is TakeoverMethod.SPLIT_AND_SWAP
+    if split and (
+        exit_code := await _send_takeover_step(executor, unit, PairControlOut(PairOut.SPLIT), timeout, report)
+    ):
+        return exit_code
+    exit_code = await _send_takeover_step(
+        executor, unit, PairControlOut(PairOut.SWAP_RESYNC), timeout, report, after_split=split
+    )
+    return TakeoverResult.SVOL_SSUS if exit_code and split else exit_code
+
+
+async def _take_over_group(
+    executor: CommandExecutor,
+    group: str,
+    plans: Sequence[tuple[PairUnit, TakeoverPlan]],
+    timeout: float,
+    report: Reporter,
+    *,
+    incomplete: bool,
+    owner: ITNexus | None,
+) -> dict[str, int]:
+    """Take over all pairs of a consistency group atomically, with a single command.
+
+    The command is a forced takeover if any pair needs one, and otherwise a swap resync (from PSUS or PAIR). Pairs that
+    need no takeover are skipped. The array omits a stretched pair that is still joining the group, so a pair whose
+    epoch has not changed is then taken over by itself. Returns the exit status of each pair by name.
+    """
+    results = {unit.status.pair_name: int(plan.result) for unit, plan in plans}
+    pending = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
+    if not pending:
+        return results
+    forced = any(plan.method is TakeoverMethod.FORCE for _, plan in pending)
+    # A claim applies to the addressed pair, so address the quorum pair if there is one.
+    quorum = [unit for unit, _ in pending if unit.status.flags & StatusFlag.QUORUM]
+    options = PairOption.GROUP | (PairOption.FORCE if incomplete else PairOption.NONE)
+    command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
+    addressed = (quorum or [unit for unit, _ in pending])[0]
+    claim = owner if forced and quorum else None
+    if exit_code := await _send_takeover_step(executor, addressed, command, timeout, report, claim, name=group):
+        return results | {unit.status.pair_name: exit_code for unit, _ in pending}
+    for unit, plan in pending:
+        status = unit.status
+        if status.is_stretched and (await report_pair_status(executor, unit.lun, timeout)).epoch == status.epoch:
+            exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=None)
+            results[status.pair_name] = exit_code or plan.result
+        elif forced:
+            _warn_of_data_loss(report, status)
+    return results
+
+
+def _warn_of_data_loss(report: Reporter, status: PairStatus) -> None:
+    if status.role is PairRole.S_VOL or status.host_service in (HostService.HELD, HostService.NONE):
+        cause = f"no contact with {status.peer_name}{format_suspended_since(status)}"
+        effect = "this replica may be stale: any later writes on that array are missing here"
+        report.note(status.pair_name, f"warning: {cause}; {effect}")
+
+
+async def _send_takeover_step(
+    executor: CommandExecutor,
+    unit: PairUnit,
+    command: PairControlOut,
+    timeout: float,
+    report: Reporter,
+    owner: ITNexus | None = None,
+    *,
+    after_split: bool = False,
+    name: str = "",
+) -> int:
+    """Send one pair-control command of a takeover. Return 0, or the exit status if the array rejects the command.
+
+    The command carries the epoch that is expected from the pair's status, so it fails if the pair has been changed
+    concurrently. ``after_split`` accounts for the takeover's own split, which advanced the epoch by one.
+    """
+    claim = b"" if owner is None else encode_claim(owner)
+    epoch = unit.status.epoch + int(after_split)  # the preceding split advanced the epoch by one
+    conditional = PairControlOut(command.service_action, command.options, None, epoch, len(claim))
+    try:
+        await send_pair_control(executor, unit.lun, conditional, claim, timeout)
+    except PairRefused as refused:
+        exit_code = takeover_exit_code(refused.refusal)
+        text = _describe_refusal(refused, unit.status, name)
+        text += refusal_hint("takeover", refused.refusal, unit.status, name)
+        return report.fail(name or unit.status.pair_name, exit_code, text)
+    return 0
+
+
+async def start_verify(executor: CommandExecutor, units: Sequence[PairUnit], timeout: float, report: Reporter) -> int:
+    """Start a verify of each pair that is not already being verified, and return the exit status.
+
+    In a group, no verify is started unless every such pair is a P-VOL in PAIR.
+    """
+    units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
+    for unit in units if len(units) > 1 else ():
+        if unit.status.role is not PairRole.P_VOL or unit.status.state is not PairState.PAIR:
+            hint = refusal_hint("verify", Refusal.IS_S_VOL if unit.status.role is PairRole.S_VOL else None, unit.status)
+            text = f"it is not in sync, or this is not its primary site; no verify was started for the group{hint}"
+            return report.fail(unit.status.pair_name, EX_INVSTP, text)
+    return await _send_to_each(executor, units, PairControlOut(PairOut.VERIFY), b"", timeout, report)
+
+
+async def set_copy_rate(
+    executor: CommandExecutor, units: Sequence[PairUnit], rate: int, timeout: float, report: Reporter
+) -> int:
+    """Set each pair's copy rate, in bytes per second (0: unlimited), and return the exit status."""
+    command = PairControlOut(PairOut.SET_COPY_RATE, parameter_list_length=RATE_LENGTH)
+    exit_code = await _send_to_each(executor, units, command, encode_copy_rate(rate), timeout, report)
+    for unit in units if exit_code == OK else ():
+        if unit.status.role is PairRole.S_VOL:
+            report.note(unit.status.pair_name, f"no effect until a swap; set the rate at {unit.status.peer_name}")
+    return exit_code
+
+
+async def _send_to_each(
+    executor: CommandExecutor,
+    units: Sequence[PairUnit],
+    command: PairControlOut,
+    parameter_list: bytes,
+    timeout: float,
+    report: Reporter,
+) -> int:
+    for unit in units:
+        try:
+            await send_pair_control(executor, unit.lun, command, parameter_list, timeout)
+        except PairRefused as refused:
+            text = refused.describe(unit.status.sites)
+            return _report_refusal(report, unit.status.pair_name, refused.refusal, text, unit.status)
+    return OK
+
+
+def is_verifying(units: Sequence[PairUnit]) -> bool:
+    """Return True if any of the pairs is being verified."""
+    return any(unit.status.verify is VerifyState.RUNNING for unit in units)
+
+
+def verify_outcome(status: PairStatus) -> tuple[int, str]:
+    """Return the exit status and the summary line of a verify that is no longer running."""
+    name, total = status.pair_name, format_bytes(status.size_bytes)
+    compared = format_bytes(status.verified_bytes)
+    if status.verify is not VerifyState.ENDED:
+        return EX_INVSTP, f"{name}: verify aborted after {compared} of {total}: state change, link loss or disk error"
+    busy = f", {format_bytes(status.verify_busy_bytes)} skipped (being written)" if status.verify_busy_bytes else ""
+    if not status.verify_differing_bytes:
+        return OK, f"{name}: {compared} compared, equal{busy}"
+    differing = format_bytes(status.verify_differing_bytes)
+    return (
+        EX_VOLCUR,
+        f"{name}: {compared} compared, {differing} in regions that differ{busy};"
+        f" to repair, run pairvol pair split {status.selector},"
+        f" then pairvol pair resync {status.selector} --from SITE --force",
+    )

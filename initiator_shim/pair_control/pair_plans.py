@@ -1,0 +1,95 @@
+"""The plans of the commands on pairs.
+
+The suspension or end of replication that an operator asks for by name is an action, not a loss, so that CCI's scripts
+run unchanged. A loss is a side effect: a host's disk, reservations, or writes that only one replica has.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from initiator_shim.pair_control.takeover import TakeoverMethod
+from storage_model.health.report import list_names
+from storage_model.management.pair import PairUsage, ReplicaUsage
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.pair.states import PairRole, Side
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+
+@dataclass(frozen=True, slots=True)
+class _Replica:
+    site: str
+    usage: ReplicaUsage
+
+
+def _list_replicas(status: PairStatus, usage: PairUsage) -> tuple[_Replica, _Replica]:
+    """Return the local replica and the peer's."""
+    return (
+        _Replica(status.sites.of(status.serial), usage.local.get(status.pair_name, ReplicaUsage())),
+        _Replica(status.peer_name, usage.peer.get(status.pair_name, ReplicaUsage())),
+    )
+
+
+def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -> Plan:
+    """Return the effects of a create, split, resync or delete on one pair, whose state allows it."""
+    name, (local, peer) = status.pair_name, _list_replicas(status, usage)
+    is_p_vol_remote = status.role is PairRole.S_VOL or PairOption.REMOTE_P_VOL in command.options
+    p_vol, s_vol = (peer, local) if is_p_vol_remote else (local, peer)
+    match command.service_action:
+        case PairOut.CREATE:
+            action = f"replicate {name} from {p_vol.site} to {s_vol.site}"
+            if PairOption.OVERWRITE not in command.options:
+                return Plan((f"{action}, unless the volume there has data or hosts",))
+            data = Loss(LossKind.DATA, f"any data of {status.volume_name} at {s_vol.site} is overwritten")
+            hosts = (f"host {host} loses {status.volume_name} at {s_vol.site}" for host in s_vol.usage.hosts)
+            return Plan((action,), (data, *(Loss(LossKind.HOST_DISK, text) for text in hosts)))
+        case PairOut.SPLIT:
+            return Plan((f"suspend the replication of {name}, so that only {p_vol.site} gets new writes",))
+        case PairOut.DELETE:
+            action = f"end the replication of {name}; both sites keep their data, {s_vol.site} under another WWID"
+            return Plan((action,), tuple(_list_lost_hosts(status, s_vol, p_vol)))
+    is_swap = command.service_action is PairOut.SWAP_RESYNC
+    is_s_vol_kept = is_swap and command.good_side is Side.NONE and s_vol.usage.has_own_writes
+    source, target = (s_vol, p_vol) if command.good_side is Side.S_VOL or is_s_vol_kept else (p_vol, s_vol)
+    plan = Plan((f"resync {name} from {source.site} to {target.site}",))
+    if is_swap:
+        plan += _plan_swap(status, s_vol, p_vol)
+    may_differ = command.good_side is not Side.NONE or (not is_swap and StatusFlag.S_VOL_WRITABLE in status.flags)
+    if may_differ and target.usage.has_own_writes:
+        plan += Plan(losses=(Loss(LossKind.DATA, f"the writes to {name} that only {target.site} has are discarded"),))
+    if command.good_side in p_vol.usage.new_wwid_sources:
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, f"{name} gets a new WWID, so hosts at both sites must rescan"),))
+    return plan
+
+
+def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage, *, is_incomplete: bool) -> Plan:
+    """Return the effects of a takeover on one pair."""
+    name, (local, peer) = status.pair_name, _list_replicas(status, usage)
+    if method is TakeoverMethod.NONE:
+        return Plan()
+    if method is not TakeoverMethod.FORCE:
+        return _plan_swap(status, local, peer)
+    losses = [Loss(LossKind.DATA, f"any writes to {name} that only {peer.site} has are missing at {local.site}")]
+    actions = [f"serve {name} at {local.site} without {peer.site}"]
+    if status.image is not None and status.image.state.is_restore_due:
+        if is_incomplete:
+            losses.append(Loss(LossKind.SNAPSHOTS, f"the resync image of {name} is discarded"))
+        else:
+            actions.append(f"restore the resync image of {name}, with a new WWID")
+    return Plan(tuple(actions), tuple(losses))
+
+
+def _plan_swap(status: PairStatus, new_p_vol: _Replica, old_p_vol: _Replica) -> Plan:
+    action = f"make {new_p_vol.site} the primary site of {status.pair_name}"
+    if not status.is_stretched and (hosts := _list_exclusive_hosts(old_p_vol, new_p_vol)):
+        action += f", where {list_names(hosts)} must log in to write"
+    return Plan((action,))
+
+
+def _list_exclusive_hosts(replica: _Replica, other: _Replica) -> list[str]:
+    return [host for host in replica.usage.hosts if host not in other.usage.hosts]
+
+
+def _list_lost_hosts(status: PairStatus, lost: _Replica, kept: _Replica) -> Iterator[Loss]:
+    for host in _list_exclusive_hosts(lost, kept):
+        yield Loss(LossKind.HOST_DISK, f"host {host} loses {status.volume_name}, which it uses only at {lost.site}")

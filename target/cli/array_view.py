@@ -1,0 +1,61 @@
+"""Output of ``pairvol status -v``: the array, its volumes and its host sessions."""
+
+from collections.abc import Sequence
+
+from storage_model.options.sizes import format_bytes
+from storage_model.protocol.array_report import ArrayReport, UnitReport
+
+_UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "PAIR", "RESERVED", "BACKING STORE"
+_SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"
+
+
+def format_array_report(report: ArrayReport, before: ArrayReport | None = None) -> list[str]:
+    """Format the array's status report as the lines that ``pairvol status -v`` prints.
+
+    If ``before`` holds an earlier report, I/O is shown as rates since that report. Otherwise it is shown as totals
+    since the array's first report.
+    """
+    up = _format_duration(report.now - report.since)
+    earlier = {} if before is None else {unit.lun: unit for unit in before.units}
+    seconds = 0.0 if before is None else report.now - before.now
+    units = [_unit_row(unit, earlier.get(unit.lun), seconds) for unit in report.units]
+    sessions = [
+        (session.initiator, session.address, str(session.portal_group), _format_duration(report.now - session.since))
+        for session in report.sessions
+    ]
+    title = f"{report.name}  serial {report.serial}, version {report.version}, up {up}"
+    return [
+        title,
+        *report.problems,
+        "",
+        *format_table([_UNIT_COLUMNS, *units]),
+        "",
+        *format_table([_SESSION_COLUMNS, *sessions]),
+    ]
+
+
+def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tuple[str, ...]:
+    reads, writes = (unit.reads, unit.read_bytes), (unit.writes, unit.written_bytes)
+    suffix = ""
+    if before is not None and seconds > 0:
+        suffix = "/s"
+        reads = _per_second(reads, (before.reads, before.read_bytes), seconds)
+        writes = _per_second(writes, (before.writes, before.written_bytes), seconds)
+    moved = [f"{number} cmds{suffix}, {format_bytes(length)}{suffix}" for number, length in (reads, writes)]
+    size = format_bytes(unit.size_bytes)
+    return str(unit.lun), unit.volume, size, *moved, unit.pair or "-", unit.reserved or "-", unit.backing_store
+
+
+def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -> tuple[int, int]:
+    return round((now[0] - before[0]) / seconds), round((now[1] - before[1]) / seconds)
+
+
+def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return ``rows``, of which the first is the heading, as lines with left-aligned columns."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+
+
+def _format_duration(seconds: float) -> str:
+    minutes, rest = divmod(max(0, round(seconds)), 60)
+    return f"{minutes // 60}:{minutes % 60:02}:{rest:02}"

@@ -1,0 +1,186 @@
+"""Commands that log in to an array, and those among them that the array executes as a whole. [IO]"""
+
+import argparse
+import asyncio
+import json
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass
+from functools import partial
+from typing import Any, Generic
+
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import run_command
+from initiator_shim.pair_control.exit_codes import OK
+from storage_model.errors import UserError
+from storage_model.formats import from_json_value
+from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, RequestT, ResultT
+from storage_model.management.plan import Plan
+from storage_model.protocol.management import JsonObject, ManagementRequest
+from target.cli.command import AddArguments, Command, print_error
+from target.cli.connection import SiteRule, add_connection_arguments, open_session, select_array
+
+Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]
+"""A function that executes a command, prints its output and returns the exit status. Raises PairvolError."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClientCommand(Command):
+    """A command that runs on a session with an array.
+
+    ``add_arguments`` defines the options; their destinations must differ from those of the connection options.
+    ``prepare`` runs before the login, and raises UserError for invalid arguments.
+    """
+
+    run: Runner
+    add_arguments: AddArguments
+    prepare: Callable[[argparse.Namespace], object] = lambda args: None
+    _: KW_ONLY
+    dry_run: Runner | None = None
+    """The function that replaces ``run`` for --dry-run, if the command changes something without ``array_command``."""
+    sites: SiteRule = SiteRule.FIRST
+    needs_chosen_site: Callable[[argparse.Namespace], bool] = lambda args: False
+    """Returns True for arguments with which ``SiteRule.CHOSEN`` applies instead of ``sites``."""
+    has_own_chap_options: bool = False
+    """True if the CHAP options belong to the command. It then runs on the admin socket, which needs no account."""
+    runs_at_peer: Callable[[argparse.Namespace], bool] = lambda args: False
+    """Returns True for arguments with which the command goes to --peer instead of --array."""
+
+    def declare(self, parser: argparse.ArgumentParser) -> None:
+        self.add_arguments(parser)
+        if self.dry_run is not None:
+            add_dry_run(parser)
+        add_connection_arguments(parser, has_chap=not self.has_own_chap_options)
+
+    def execute(self, args: argparse.Namespace) -> int:
+        self.prepare(args)
+        return asyncio.run(self.log_in_and_run(args))
+
+    def get_site_rule(self, args: argparse.Namespace) -> SiteRule:
+        return SiteRule.CHOSEN if self.needs_chosen_site(args) else self.sites
+
+    async def log_in_and_run(self, args: argparse.Namespace) -> int:
+        """Run the prepared command on a new session, and return its exit status. Raises PairvolError."""
+        array, flag = (args.peer, "--peer") if self.runs_at_peer(args) else (select_array(args), "--array")
+        async with open_session(array, flag, args, self.get_site_rule(args)) as session:
+            run = self.dry_run if self.dry_run is not None and args.dry_run else self.run
+            return await run(session, args)
+
+
+@dataclass(frozen=True, slots=True)
+class Call(Generic[RequestT, ResultT]):
+    """A management command of the array, with the conversions between it and the command line.
+
+    ``build_request`` may raise UserError. By default, each field of the request is the option of the same name.
+    ``format_result`` returns the text to print without --json. ``follow`` runs after the result is printed.
+    """
+
+    spec: CommandSpec[RequestT, ResultT]
+    format_result: Callable[[ResultT], str]
+    build_request: Callable[[argparse.Namespace], RequestT] | None = None
+    exit_status: Callable[[ResultT], int] = lambda result: OK
+    follow: Callable[[IscsiSession, argparse.Namespace, ResultT], Awaitable[None]] | None = None
+
+    def prepare(self, args: argparse.Namespace) -> None:
+        spec = self.spec
+        if self.build_request is None:
+            request = spec.request(**{name: getattr(args, name) for name in spec.request.__struct_fields__})
+        else:
+            request = self.build_request(args)
+        options = {name: True for name in (DRY_RUN, FORCE) if not spec.is_read_only and getattr(args, name)}
+        args.request = ManagementRequest(spec.name, request.as_json() | options)
+
+    async def run(self, session: IscsiSession, args: argparse.Namespace) -> int:
+        try:  # progress goes to standard error, so that standard output has only the result
+            reply = await run_command(session, args.request, args.timeout_seconds, partial(print, file=sys.stderr))
+        except asyncio.CancelledError:  # Ctrl-C
+            print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
+            raise
+        if DRY_RUN in args.request.arguments:
+            return print_plan(args, _decode_result(Plan, reply), is_confirmed=args.force)
+        result = _decode_result(self.spec.result, reply)
+        print_result(args, reply, self.format_result(result))
+        if self.follow is not None:
+            await self.follow(session, args, result)
+        return self.exit_status(result)
+
+
+def choosing_command(
+    name: str,
+    help_text: str,
+    choose: Callable[[argparse.Namespace], Call[Any, Any]],
+    add_arguments: AddArguments,
+    *,
+    is_read_only: bool = False,
+    **options: Any,
+) -> ClientCommand:
+    """Return the row of a command whose arguments ``choose`` the call. ``options`` are other fields of the row.
+
+    The command has --json and, unless it ``is_read_only``, --dry-run and --force.
+    """
+
+    def add_all_arguments(parser: argparse.ArgumentParser) -> None:
+        add_arguments(parser)
+        if not is_read_only:
+            add_dry_run(parser)
+            add_force(parser)
+        parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
+
+    def run(session: IscsiSession, args: argparse.Namespace) -> Awaitable[int]:
+        return choose(args).run(session, args)
+
+    return ClientCommand(name, help_text, run, add_all_arguments, lambda args: choose(args).prepare(args), **options)
+
+
+def array_command(
+    spec: CommandSpec[RequestT, ResultT],
+    help_text: str,
+    format_result: Callable[[ResultT], str],
+    add_arguments: AddArguments = lambda parser: None,
+    build_request: Callable[[argparse.Namespace], RequestT] | None = None,
+    exit_status: Callable[[ResultT], int] = lambda result: OK,
+    *,
+    follow: Callable[[IscsiSession, argparse.Namespace, ResultT], Awaitable[None]] | None = None,
+    **options: Any,
+) -> ClientCommand:
+    """Return the row of a command that is one :class:`Call`. ``options`` are other fields of the row."""
+    call = Call(spec, format_result, build_request, exit_status, follow)
+    return choosing_command(
+        spec.name, help_text, lambda args: call, add_arguments, is_read_only=spec.is_read_only, **options
+    )
+
+
+def add_force(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--force", action="store_true", help="accept the losses that --dry-run lists")
+
+
+def add_dry_run(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--dry-run", action="store_true", help="print what the command would do, and change nothing")
+
+
+def print_plan(args: argparse.Namespace, plan: Plan, *, is_confirmed: bool = True) -> int:
+    """Print the output of --dry-run, and return its exit status."""
+    print_result(args, plan.as_json(), plan.format(is_confirmed=is_confirmed))
+    return OK
+
+
+async def call_array(
+    session: IscsiSession, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
+) -> ResultT:
+    """Run a read-only command in the array, and return its result. Raises UserError or SessionError."""
+    reply = await run_command(session, ManagementRequest(spec.name, request.as_json()), timeout)
+    return _decode_result(spec.result, reply)
+
+
+def _decode_result(kind: type[ResultT], reply: JsonObject) -> ResultT:
+    """Convert the array's reply to the type ``kind``. Raises UserError."""
+    try:
+        return from_json_value(kind, reply)
+    except ValueError as error:
+        raise UserError(f"the array's reply is malformed: {error}", fix="use the pairvol of its version") from None
+
+
+def print_result(args: argparse.Namespace, result: JsonObject, text: str) -> None:
+    """Print ``result`` as JSON if the command line has --json, and otherwise ``text``."""
+    if output := json.dumps(result, indent=2) if args.json else text:
+        print(output, flush=True)

@@ -1,0 +1,55 @@
+"""The declaration of a command, from which its help, its manual page and its shell completion are generated. [IO]"""
+
+import argparse
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass, field
+
+from initiator_shim.pair_control.exit_codes import USER_ERROR
+
+AddArguments = Callable[[argparse.ArgumentParser], object]
+
+
+@dataclass(frozen=True, slots=True)
+class Command(ABC):
+    """One row of the command table. ``name`` is a verb, such as ``status``, or a noun and a verb: ``volume add``."""
+
+    name: str
+    help: str
+    _: KW_ONLY
+    description: str | None = None
+    """The paragraph at the top of the command's --help, instead of the line ``help``."""
+    epilog: str | None = None
+    error_status: int = USER_ERROR
+    """The exit status for invalid arguments or an unreachable array."""
+    translate: Callable[[list[str]], list[str]] = list
+    """Rewrites the arguments that argparse cannot parse, such as CCI's ``-fcx``."""
+    replaced_options: Mapping[str, str] = field(default_factory=dict)
+    """The advice for each option that the command once had, or that users expect."""
+
+    @abstractmethod
+    def declare(self, parser: argparse.ArgumentParser) -> None:
+        """Add the command's arguments to its parser."""
+
+    @abstractmethod
+    def execute(self, args: argparse.Namespace) -> int:
+        """Run the command, print its output, and return its exit status. Raises PairvolError."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalCommand(Command):
+    """A command that does not log in to an array."""
+
+    run: Callable[[argparse.Namespace], int]
+    add_arguments: AddArguments
+
+    def declare(self, parser: argparse.ArgumentParser) -> None:
+        self.add_arguments(parser)
+
+    def execute(self, args: argparse.Namespace) -> int:
+        return self.run(args)
+
+
+def print_error(text: str) -> None:
+    print(f"pairvol: {text}", file=sys.stderr)

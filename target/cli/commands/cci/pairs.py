@@ -1,0 +1,310 @@
+"""The commands ``pairdisplay``, ``paircreate``, ``pairsplit`` and ``pairresync``. [IO]"""
+
+import argparse
+import json
+from dataclasses import replace
+
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_control.cci import format_cli_table
+from initiator_shim.pair_control.display import (
+    PairUnit,
+    as_json,
+    format_owners,
+    format_pair_table,
+    format_role_and_state,
+    format_table_notes,
+)
+from initiator_shim.pair_control.exit_codes import EX_INVSTP, OK
+from initiator_shim.pair_control.operations import (
+    Reporter,
+    change_pairs,
+    check_change,
+    check_copy_finished,
+    find_pairs,
+    list_dropped_reservations,
+    select_changed,
+)
+from initiator_shim.pair_control.progress import format_copy_details, is_copying_or_verifying
+from storage_model.errors import UserError
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.pair.states import FenceLevel
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.cli.client import ClientCommand, print_plan
+from target.cli.command import print_error
+from target.cli.connection import SiteRule, open_session
+from target.cli.health_view import format_findings
+from target.cli.pair_steps import follow_progress, plan_changes
+from target.cli.selection import (
+    add_cci_selection,
+    add_json,
+    add_peer,
+    check_optional_selection,
+    fetch_health,
+    fetch_problems,
+    find_selected,
+    find_shown,
+    listing_pairs,
+    refresh_status,
+    selected_name,
+)
+
+_FORCE_DELETE_HELP = (
+    "delete even if the pair has an owner or registered hosts, a host uses only its S-VOL, or only that is complete;"
+    " if the peer is unreachable, delete the pair on this array only. Drops the owner and all reservations, so that"
+    " fenced hosts can write again; after the loss of a site or disk, use site replace or volume move instead"
+)
+
+
+def _add_display_arguments(parser: argparse.ArgumentParser) -> None:
+    add_cci_selection(parser)
+    parser.add_argument("--json", action="store_true", help="print a JSON list with one object per pair")
+    parser.add_argument("-CLI", dest="cli", action="store_true", help="print space-separated columns, for scripts")
+    parser.add_argument("-l", dest="local", action="store_true", help="with -CLI: show only the local replicas")
+    parser.add_argument(
+        "--columns",
+        default="",
+        metavar="cx",
+        help="with -CLI: c adds the percentage, x prints LDEVs in hex (also as -fcx)",
+    )
+    parser.add_argument(
+        "-v",
+        "--verbose",
+        action="store_true",
+        help="also show the epoch, owner, arbiter, and copy and verify progress",
+    )
+    add_peer(parser, "query the peer for the (R) lines instead of inferring them")
+
+
+async def _display_pairs(session: IscsiSession, args: argparse.Namespace) -> int:
+    """Print the selected pairs, or all pairs, as a table or as JSON."""
+    units = await find_shown(session, args)
+    if args.peer:
+        units = await _add_peer_status(units, args)
+    if args.json:
+        print(json.dumps([as_json(unit) for unit in units], indent=2))
+    elif args.cli:
+        print(format_cli_table(units, args.columns, local=args.local), end="")
+    else:
+        notes = format_table_notes(units, peer_asked=bool(args.peer))
+        notes += format_findings(await fetch_health(session, args))
+        print(format_pair_table(units) + "".join(f"{line}\n" for line in notes), end="")
+        if args.verbose:
+            print(format_owners(units) + format_copy_details(units), end="")
+    return OK
+
+
+async def _add_peer_status(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    async with open_session(args.peer, "--peer", args) as session:
+        at_peer = await find_pairs(session, args.timeout_seconds, {unit.status.pair_name for unit in units})
+    peer_statuses = {unit.status.pair_name: unit.status for unit in at_peer}
+    return [replace(unit, peer=peer_statuses.get(unit.status.pair_name)) for unit in units]
+
+
+def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
+    add_cci_selection(parser)
+    p_vol_side = parser.add_mutually_exclusive_group()
+    p_vol_side.add_argument(
+        "-vl", dest="remote_p_vol", action="store_false", help="make the local volume the P-VOL (default)"
+    )
+    p_vol_side.add_argument("--remote-p-vol", "-vr", action="store_true", help="make the peer's volume the P-VOL")
+    parser.set_defaults(remote_p_vol=False)
+    levels = ["never", "data", "status"]
+    parser.add_argument("--fence", "-f", choices=levels, help="fence level (default: as configured)")
+    _add_wait(parser)
+    parser.add_argument(
+        "--no-copy", "-nocopy", action="store_true", help="skip the initial copy; the volumes must be identical"
+    )
+    parser.add_argument(
+        "--overwrite", action="store_true", help="copy even if the future S-VOL has data, or hosts are using it"
+    )
+    parser.add_argument("--force", action="store_true", help="copy even from an array that has lost its pair record")
+    add_json(parser)
+
+
+def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
+    add_cci_selection(parser)
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("-r", dest="writable", action="store_false", help="make the S-VOL read-only (default)")
+    mode.add_argument("-rw", dest="writable", action="store_true", help="make the S-VOL writable")
+    mode.add_argument("-S", dest="simplex", action="store_true", help="delete the pair")
+    parser.set_defaults(writable=False)
+    parser.add_argument("--force", action="store_true", help=f"with -S: {_FORCE_DELETE_HELP}")
+    add_json(parser)
+
+
+def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
+    add_cci_selection(parser)
+    swaps = parser.add_mutually_exclusive_group()
+    swaps.add_argument("--swap", "-swaps", action="store_true", help="swap roles; run on the S-VOL's array")
+    swaps.add_argument("-swapp", action="store_true", help="swap roles; run on the P-VOL's array, with --peer")
+    parser.add_argument(
+        "--good",
+        choices=["p", "s"],
+        help="resync source, P-VOL or S-VOL (required in PSUE); writes that only the other replica has are discarded,"
+        " which can change the WWID",
+    )
+    _add_wait(parser)
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="discard the writes to a writable S-VOL; with --good: accept a source that is inconsistent, rolled back or"
+        " on a failed disk",
+    )
+    add_peer(parser, "with -swapp: the S-VOL's array, to which the command is sent")
+    add_json(parser)
+
+
+def _add_wait(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--wait", action="store_true", help="wait for the copy to finish, and show its progress")
+
+
+def _check_split(args: argparse.Namespace) -> None:
+    selected_name(args)
+    if args.force and not args.simplex:
+        raise UserError("split: --force requires -S")
+
+
+def _check_resync(args: argparse.Namespace) -> None:
+    selected_name(args)
+    if args.force and args.good is None and (args.swap or args.swapp):
+        raise UserError("resync: with a swap, --force requires --good")
+    if args.swapp and not args.peer:
+        raise UserError("resync -swapp: --peer must name the S-VOL's array")
+
+
+def _operation(args: argparse.Namespace) -> str:
+    """Return create, split, resync or delete."""
+    return "delete" if getattr(args, "simplex", False) else str(args.verb).removeprefix("cci pair")
+
+
+def _reporter(args: argparse.Namespace) -> Reporter:
+    return Reporter(_operation(args), print_error, is_cci=True)
+
+
+def build_pair_command(args: argparse.Namespace) -> PairControlOut:
+    """Return the PAIR CONTROL OUT command for a parsed create, split, resync or delete."""
+    options = PairOption.NONE
+    match _operation(args):
+        case "create":
+            options |= PairOption.REMOTE_P_VOL if args.remote_p_vol else PairOption.NONE
+            options |= PairOption.NO_COPY if args.no_copy else PairOption.NONE
+            options |= PairOption.FORCE if args.force else PairOption.NONE
+            options |= PairOption.OVERWRITE if args.overwrite else PairOption.NONE
+            fence = FenceLevel[args.fence.upper()] if args.fence else None
+            return PairControlOut(PairOut.CREATE, options, fence)
+        case "split":
+            return PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE if args.writable else PairOption.NONE)
+        case "resync":
+            if args.good is not None:
+                options = PairOption.GOOD_P_VOL if args.good == "p" else PairOption.GOOD_S_VOL
+                options |= PairOption.FORCE if args.force else PairOption.NONE
+            return PairControlOut(PairOut.SWAP_RESYNC if args.swap or args.swapp else PairOut.RESYNC, options)
+        case "delete":
+            return PairControlOut(PairOut.DELETE, PairOption.FORCE if args.force else PairOption.NONE)
+    raise AssertionError(args.verb)
+
+
+async def _plan_reservations(
+    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
+) -> Plan:
+    """Return the loss of reservations by a delete. The array itself refuses that loss unless it is forced."""
+    if command.service_action is not PairOut.DELETE:
+        return Plan()
+    dropped = await list_dropped_reservations(session, units, args.timeout_seconds)
+    texts = (f"{name} drops {what}, so hosts that were fenced can write again" for name, what in dropped.items())
+    return Plan(losses=tuple(Loss(LossKind.DATA, text) for text in texts))
+
+
+def _is_confirmed(args: argparse.Namespace) -> bool:
+    """Return True if the command line accepts losses. --good and --overwrite name the data to discard."""
+    if _operation(args) == "create":
+        return bool(args.overwrite)
+    return bool(args.force or (_operation(args) == "resync" and args.good))
+
+
+async def _dry_run_change(session: IscsiSession, args: argparse.Namespace) -> int:
+    units, command = await find_selected(session, args), build_pair_command(args)
+    if exit_code := check_change(select_changed(units, command), command, _reporter(args)):
+        return exit_code
+    plan = await plan_changes(session, units, command, args) + await _plan_reservations(session, units, command, args)
+    return print_plan(args, plan, is_confirmed=_is_confirmed(args))
+
+
+async def _check_losses(
+    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
+) -> int:
+    """Refuse unconfirmed losses that the array would accept, as it does from CCI. Return the exit status."""
+    if command.service_action not in (PairOut.DELETE, PairOut.RESYNC) or _is_confirmed(args):
+        return OK
+    is_refused = check_change(select_changed(units, command), command, Reporter(_operation(args), lambda line: None))
+    if is_refused or not (plan := await plan_changes(session, units, command, args)).losses:
+        return OK
+    try:
+        (plan + await _plan_reservations(session, units, command, args)).require_confirmation(is_forced=False)
+    except UserError as error:
+        _reporter(args).fail(selected_name(args), EX_INVSTP, str(error))
+    return EX_INVSTP
+
+
+@listing_pairs
+async def _run_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
+    units, command = await find_selected(session, args), build_pair_command(args)
+    if exit_code := await _check_losses(session, units, command, args):
+        return exit_code
+    is_forced_delete = command.service_action is PairOut.DELETE and args.force
+    dropped = await list_dropped_reservations(session, units, args.timeout_seconds) if is_forced_delete else {}
+    exit_code = await change_pairs(session, units, command, args.timeout_seconds, _reporter(args))
+    for name, what in dropped.items() if exit_code == OK else ():
+        print_error(f"delete {name}: dropped {what}; hosts that were fenced can write again")
+    if exit_code != OK:
+        for line in await fetch_problems(session, units, args):
+            print_error(line)
+        return exit_code
+    if waits := getattr(args, "wait", False):
+        await follow_progress(session, units, args, is_copying_or_verifying)
+    units = await refresh_status(session, units, args)
+    for unit in () if args.json else units:
+        print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
+    return check_copy_finished(units, _reporter(args)) if waits else OK
+
+
+COMMANDS = [
+    ClientCommand(
+        "cci pairdisplay",
+        "show the pairs of the array in CCI's table",
+        _display_pairs,
+        _add_display_arguments,
+        check_optional_selection,
+        sites=SiteRule.ANY,
+    ),
+    ClientCommand(
+        "cci paircreate",
+        "create a pair: SMPL to COPY",
+        _run_change_pair,
+        _add_create_arguments,
+        selected_name,
+        dry_run=_dry_run_change,
+        sites=SiteRule.CHOSEN,
+    ),
+    ClientCommand(
+        "cci pairsplit",
+        "suspend replication: COPY or PAIR to PSUS",
+        _run_change_pair,
+        _add_split_arguments,
+        _check_split,
+        dry_run=_dry_run_change,
+        sites=SiteRule.ANY,
+        needs_chosen_site=lambda args: args.force,
+    ),
+    ClientCommand(
+        "cci pairresync",
+        "resume replication: PSUS to COPY",
+        _run_change_pair,
+        _add_resync_arguments,
+        _check_resync,
+        dry_run=_dry_run_change,
+        sites=SiteRule.ANY,
+        needs_chosen_site=lambda args: args.swap,
+        runs_at_peer=lambda args: args.swapp,  # Figure 4: a swap resync succeeds only at the S-VOL
+    ),
+]

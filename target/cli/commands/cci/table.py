@@ -1,0 +1,12 @@
+"""The commands of ``pairvol cci``, which have the options, tables and exit statuses of Hitachi's CCI. [IO]"""
+
+from dataclasses import replace
+from functools import partial
+
+from initiator_shim.pair_control.cci import translate_cci_options
+from target.cli.commands.cci import pairs, states, takeover
+
+COMMANDS = [
+    replace(command, translate=partial(translate_cci_options, name=command.name.removeprefix("cci ")))
+    for command in (*pairs.COMMANDS, *states.COMMANDS, *takeover.COMMANDS)
+]

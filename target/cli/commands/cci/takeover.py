@@ -1,0 +1,130 @@
+"""The command ``pairvol cci horctakeover``. [IO]"""
+
+import argparse
+import json
+import sys
+
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_control.display import as_json
+from initiator_shim.pair_control.exit_codes import EX_ENORMT
+from initiator_shim.pair_control.operations import Reporter
+from initiator_shim.pair_control.takeover import (
+    TakeoverImpossible,
+    format_takeover_outcomes,
+)
+from storage_model.errors import UserError
+from target.cli.client import ClientCommand, print_plan
+from target.cli.command import print_error
+from target.cli.connection import SiteRule
+from target.cli.pair_steps import add_owner, parse_owner, plan_takeovers, take_over_and_restore
+from target.cli.selection import (
+    add_cci_selection,
+    find_selected,
+    refresh_status,
+    selected_name,
+)
+
+_TAKEOVER_EPILOG = """\
+Run this on the array that should get the P-VOL. A pair in PAIR is split and swapped; a pair in PSUS is swapped. A
+failover-ready stretched pair swaps without leaving PAIR, together with its consistency group. If the peer is
+unreachable, --force is required and prompts for the name. A forced takeover supersedes the peer's replica, which keeps
+its data until you choose the resync source: pairresync NAME --good p or --good s.
+
+exit status (for a group, the highest):
+  0    nop: the volume is the P-VOL already
+  1    swap: the P-VOL and the S-VOL swapped roles
+  2    SVOL: the S-VOL was promoted by a forced takeover
+  3    PVOL-SMPL: never returned by pairvol
+  4    PVOL-PSUE: the P-VOL accepts writes again after a forced takeover
+  5    SVOL-SSUS: the pair was split, but the swap failed
+  221  the array rejected the command
+  223  split brain: both replicas were written (EX_VOLCRE); run pairresync -swaps --good p or --good s
+  225  the S-VOL is not current, or the peer is unreachable (EX_VOLCUR)
+  228  the pair's state does not allow the command
+  242  invalid arguments, not confirmed, no such pair, or the array is unreachable
+"""
+_REPORT = Reporter("takeover", print_error, is_cci=True)
+_RESTORE_NOTICE = "After an interrupted resync, the takeover restores the older resync image, with new WWIDs.\n"
+
+
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_cci_selection(parser)
+    parser.add_argument(
+        "--force", action="store_true", help="take over while the peer is unreachable; its latest writes may be lost"
+    )
+    parser.add_argument(
+        "--yes-i-know", metavar="NAME", help="with --force: confirm by repeating the name, without a prompt"
+    )
+    parser.add_argument(
+        "--incomplete",
+        action="store_true",
+        help="with --force: promote even a superseded, stale or inconsistent replica as it is, and discard its resync"
+        " image",
+    )
+    add_owner(parser)
+    parser.add_argument("--json", action="store_true", help="print a JSON list with one object per pair")
+
+
+def _check(args: argparse.Namespace) -> None:
+    selected_name(args)
+    parse_owner(args.owner)
+    if not args.force and (args.yes_i_know or args.incomplete or args.owner):
+        raise UserError("takeover: --yes-i-know, --incomplete and --owner require --force")
+    if args.force and not args.dry_run:
+        _confirm_forced_takeover(args)
+
+
+def _confirm_forced_takeover(args: argparse.Namespace) -> None:
+    """Require the operator to confirm a forced takeover by repeating the pair or group name.
+
+    Raises UserError if the name does not match.
+    """
+    name = selected_name(args)
+    confirmation = args.yes_i_know
+    if confirmation is None:
+        print(
+            f"Forced takeover of {name}: the peer's replica will be superseded, and writes to it will not be merged.\n"
+            f"{'' if args.incomplete else _RESTORE_NOTICE}"
+            f"Make sure that no host is using the peer's replica. Type {name} to continue: ",
+            end="",
+            file=sys.stderr,
+            flush=True,
+        )
+        confirmation = sys.stdin.readline().strip()
+    if confirmation != name:
+        raise UserError(f"takeover --force is not confirmed: {confirmation!r} is not {name}; nothing was changed")
+
+
+async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = await find_selected(session, args)
+    try:
+        return print_plan(args, await plan_takeovers(session, units, args, is_forced=args.force))
+    except TakeoverImpossible as error:
+        return _REPORT.fail(selected_name(args), error.exit_code, str(error))
+
+
+async def _run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = await find_selected(session, args)
+    results = await take_over_and_restore(session, units, args, _REPORT)
+    if args.json:
+        after = await refresh_status(session, units, args)
+        pairs = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
+        print(json.dumps(pairs, indent=2))
+    else:
+        print(format_takeover_outcomes(results), end="")
+    return max(results.values())
+
+
+COMMANDS = [
+    ClientCommand(
+        "cci horctakeover",
+        "make this array's volume the P-VOL",
+        _run_takeover,
+        _add_arguments,
+        _check,
+        epilog=_TAKEOVER_EPILOG,
+        dry_run=_dry_run_takeover,
+        error_status=EX_ENORMT,
+        sites=SiteRule.CHOSEN,
+    ),
+]

@@ -1,0 +1,81 @@
+"""The commands ``pairvol config show``, ``check``, ``reload``, ``example`` and ``profile``. [IO]"""
+
+import argparse
+import asyncio
+from pathlib import Path
+
+import tomli_w
+
+from initiator_shim.pair_control.exit_codes import OK
+from storage_model.management.configuration import CONFIG_SHOW, PROFILE, RELOAD, ReloadResult
+from storage_model.protocol.management import JsonObject
+from target.cli.client import array_command
+from target.cli.command import LocalCommand
+from target.cli.connection import SiteRule
+
+
+def _format_reload(result: ReloadResult) -> str:
+    changes = result.changes
+    return "\n".join((*changes, f"{result.site}: configuration reloaded{'' if changes else '; nothing changed'}"))
+
+
+def _format_config(document: JsonObject) -> str:
+    """Format a document with one section for each table and entry, as in a hand-written file."""
+    sections = []
+    for name, value in document.items():
+        headed = [(f"[[{name}]]", entry) for entry in value] if isinstance(value, list) else [(f"[{name}]", value)]
+        sections += [f"{heading}\n{tomli_w.dumps(table)}" for heading, table in headed]
+    return "\n".join(sections).rstrip()
+
+
+def find_examples() -> dict[str, Path]:
+    """Return the paths of the commented example configurations, by name."""
+    package = Path(__file__).parents[2]
+    folder = package / "examples"  # in an installed package; a checkout has them in scripts/examples
+    folder = folder if folder.is_dir() else package.parent / "scripts" / "examples"
+    return {file.stem: file for file in folder.glob("*.toml")}
+
+
+def _add_example_arguments(parser: argparse.ArgumentParser) -> None:
+    names = sorted(find_examples())
+    parser.add_argument("name", choices=names, metavar="NAME", help=", ".join(names))
+
+
+def _print_example(args: argparse.Namespace) -> int:
+    print(find_examples()[args.name].read_text(encoding="utf-8"), end="")
+    return OK
+
+
+def _add_check_arguments(parser: argparse.ArgumentParser) -> None:
+    from target.cli.commands.serve import add_array_arguments  # imports the array, which only this command needs
+
+    add_array_arguments(parser)
+
+
+def _check(args: argparse.Namespace) -> int:
+    from target.cli.array import build_configuration, parse_fault_control
+    from target.cli.check import check_start
+
+    config = build_configuration(args)
+    parse_fault_control(args, config)
+    asyncio.run(check_start(config))
+    print(f"{config.source}: configuration is valid")
+    return OK
+
+
+COMMANDS = [
+    array_command(CONFIG_SHOW, "print the configuration in effect, as TOML", _format_config),
+    LocalCommand(
+        "config check", "check that pairvol serve would start with these options", _check, _add_check_arguments
+    ),
+    array_command(
+        RELOAD, "apply the edited configuration files, and print the changes", _format_reload, sites=SiteRule.CHOSEN
+    ),
+    LocalCommand("config example", "print a commented configuration file", _print_example, _add_example_arguments),
+    array_command(
+        PROFILE,
+        "print a profile with the administrator's account, for managing the sites from another machine",
+        lambda profile: _format_config(profile.as_json()),
+        epilog="Save the output there as ~/.config/pairvol/default.toml, with mode 600.",
+    ),
+]

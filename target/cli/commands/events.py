@@ -1,0 +1,72 @@
+"""The command ``pairvol events``. [IO]"""
+
+import argparse
+import asyncio
+import re
+import time
+from dataclasses import replace
+from datetime import datetime
+
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.errors import UserError
+from storage_model.management.events import EVENTS, EventsRequest, EventsResult
+from target.cli.client import array_command, call_array, print_result
+from target.cli.connection import SiteRule
+
+_FOLLOW_SECONDS = 1.0
+_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+
+
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "name", nargs="?", metavar="NAME", help="only the events of this volume, pair, group, site or host"
+    )
+    parser.add_argument("--since", metavar="TIME", help="an age such as 30m, 12h or 7d, or a date: '2026-11-05 03:00'")
+    parser.add_argument("--follow", action="store_true", help="keep printing new events until interrupted")
+
+
+def parse_since(text: str, now: float) -> int:
+    """Return the Unix time of an age or of a local date. Raises UserError."""
+    if match := re.fullmatch(r"([0-9]{1,9})([smhdw])", text):
+        return int(now) - int(match[1]) * _UNIT_SECONDS[match[2]]
+    try:
+        return int(datetime.fromisoformat(text).timestamp())
+    except (ValueError, OverflowError, OSError):
+        raise UserError(f"--since {text}: give an age such as 30m, 12h or 7d, or a date such as 2026-11-05") from None
+
+
+def _build_request(args: argparse.Namespace) -> EventsRequest:
+    return EventsRequest(args.name or "", 0 if args.since is None else parse_since(args.since, time.time()))
+
+
+def _format_events(result: EventsResult) -> str:
+    width = max((len(event.site) for event in result.events), default=0)
+    lines = [
+        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(event.time))}  {event.site:{width}}"
+        f"  {event.level:7}  {event.text}"
+        for event in result.events
+    ]
+    return "\n".join((*(lines or ["no matching events"]), *(f"note: {note}" for note in result.notes)))
+
+
+async def _follow(session: IscsiSession, args: argparse.Namespace, result: EventsResult) -> None:
+    """With --follow, print the events that come after those of ``result``, until interrupted."""
+    request = EventsRequest.from_json(args.request.arguments)
+    while args.follow:
+        await asyncio.sleep(_FOLLOW_SECONDS)
+        result = await call_array(session, EVENTS, replace(request, after=result.cursor), args.timeout_seconds)
+        if result.events:
+            print_result(args, result.as_json(), _format_events(result))
+
+
+COMMANDS = [
+    array_command(
+        EVENTS,
+        "show the event history of both sites: state changes, faults and commands",
+        _format_events,
+        _add_arguments,
+        _build_request,
+        sites=SiteRule.ANY,
+        follow=_follow,
+    )
+]

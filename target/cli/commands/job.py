@@ -1,0 +1,44 @@
+"""The commands ``pairvol job list`` and ``cancel``. [IO]"""
+
+import time
+
+from storage_model.management.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
+from target.cli.array_view import format_table
+from target.cli.client import array_command
+from target.cli.connection import SiteRule
+
+_CANCEL_EPILOG = """\
+The job's changes so far stay, as after a crash, and repeating its command completes them. A copy that it has started
+continues; pairvol pair split stops that.
+"""
+
+
+def _describe_state(job: JobInfo) -> str:
+    facts = ("cancelled" if job.is_cancelled else "", "holds the lock" if job.has_lock else "", job.progress)
+    return "; ".join(filter(None, facts)) or "running"
+
+
+def _format_list(result: JobList) -> str:
+    rows = [("ID", "STARTED", "COMMAND", "BY", "STATE")]
+    for job in result.jobs:
+        started = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(job.started_at))
+        rows.append((str(job.id), started, job.command, job.origin, _describe_state(job)))
+    return "\n".join(format_table(rows)) if result.jobs else f"no job is running at {result.site}"
+
+
+def _format_cancelled(result: CancelResult) -> str:
+    outcome = "has ended" if result.has_ended else "ends when its current change is complete; see pairvol job list"
+    return f"job {result.job.id}, {result.job.command}, {outcome}"
+
+
+COMMANDS = [
+    array_command(JOB_LIST, "list the commands that are running at this site", _format_list),
+    array_command(
+        JOB_CANCEL,
+        "cancel a running command",
+        _format_cancelled,
+        lambda parser: parser.add_argument("id", type=int, metavar="ID", help="the job's ID in pairvol job list"),
+        epilog=_CANCEL_EPILOG,
+        sites=SiteRule.CHOSEN,
+    ),
+]

@@ -1,0 +1,366 @@
+"""The commands of ``pairvol pair``, and ``volume verify``. [IO]
+
+They send the same pair-control commands as ``pairvol cci``, but name sites instead of roles, confirm every loss with
+--force, and have the common exit statuses.
+"""
+
+import argparse
+import asyncio
+import json
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_control.display import PairUnit, format_protection, is_in_target_state
+from initiator_shim.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
+from initiator_shim.pair_control.operations import (
+    Reporter,
+    change_pairs,
+    check_change,
+    check_copy_finished,
+    is_verifying,
+    select_changed,
+    set_copy_rate,
+    start_verify,
+    verify_outcome,
+)
+from initiator_shim.pair_control.progress import is_copying_or_verifying
+from initiator_shim.pair_control.takeover import TakeoverImpossible, TakeoverResult
+from storage_model.errors import UserError
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.options.sizes import parse_copy_rate
+from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.tiebreak import Protection
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.protocol.pair_json import pair_as_json
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.cli.client import ClientCommand, Runner, add_dry_run, add_force, print_plan
+from target.cli.command import print_error
+from target.cli.connection import SiteRule, parse_seconds
+from target.cli.pair_steps import (
+    add_owner,
+    follow_progress,
+    parse_owner,
+    plan_changes,
+    plan_takeovers,
+    take_over_and_restore,
+)
+from target.cli.selection import add_json, add_name, fetch_health, fetch_problems, find_selected
+
+_RESYNC_EPILOG = """\
+A split volume resyncs from its primary site. After a failure, the arrays resync by themselves if that loses no
+acknowledged write. Otherwise pairvol health names the valid sources: choose one with --from.
+
+example:
+  pairvol pair resync db --from berlin --force"""
+_SWAP_EPILOG = """\
+Run this at the site that is to become the primary. Both sites must be connected, and no data is lost. Hosts of an
+active/passive volume must then use this site."""
+_TAKEOVER_EPILOG = """\
+Run this at the surviving site, once the other is certainly off. Writes that only the other site has are missing here.
+If it returns with such writes, it keeps them until you choose the data to keep with pairvol pair resync --from SITE.
+If both sites are connected, this command is the same as pairvol pair swap."""
+_THROTTLE_EPILOG = """\
+The limit applies to this site while it is the primary. It lasts until the array exits, or reloads a different
+copy_rate from its configuration."""
+_VERIFY_EPILOG = """\
+Run this at the primary site, while the volume is in sync. The arrays exchange digests, not data. Regions that differ
+are reported, and not repaired. The exit status is 1 if regions differ, or if the comparison was aborted."""
+_CCI_OPTIONS = {"-g": "NAME", "-d": "NAME --single"}
+
+_IS_REACHED: dict[str, Callable[[PairStatus], bool]] = {
+    "in-sync": lambda status: status.state is PairState.PAIR,
+    "protected": lambda status: status.protection is Protection.PROTECTED,
+    "copying": lambda status: status.state is PairState.COPY,
+    "split": lambda status: status.state is PairState.PSUS,
+    "suspended": lambda status: status.state is PairState.PSUE,
+}
+
+Operation = Callable[[IscsiSession, list[PairUnit], argparse.Namespace, Reporter], Awaitable[int]]
+"""A function that acts on the selected pairs, and returns the exit status. Raises PairvolError."""
+
+
+def _on_selected(operation: Operation) -> Runner:
+    """Return a runner that also prints the volumes as they are after a successful ``operation``."""
+
+    async def run(session: IscsiSession, args: argparse.Namespace) -> int:
+        units = await find_selected(session, args)
+        exit_status = await operation(session, units, args, Reporter(args.verb.split()[-1], print_error))
+        if exit_status == OK and not getattr(args, "dry_run", False):
+            await _print_volumes(session, args)
+        for line in await fetch_problems(session, units, args) if exit_status != OK else ():
+            print_error(line)
+        return exit_status
+
+    return run
+
+
+async def _print_volumes(session: IscsiSession, args: argparse.Namespace) -> None:
+    if args.json:
+        print(json.dumps([each.as_json() for each in (await fetch_health(session, args)).volumes], indent=2))
+        return
+    for status in (unit.status for unit in await find_selected(session, args)):
+        primary = status.sites.of(status.serial) if status.role is PairRole.P_VOL else status.peer_name
+        print(f"{status.volume_name}: {status.state_name}; the primary site is {primary}")
+
+
+def _add_common_arguments(parser: argparse.ArgumentParser) -> None:
+    add_name(parser)
+    add_dry_run(parser)
+    add_json(parser)
+
+
+async def _change(
+    session: IscsiSession,
+    units: list[PairUnit],
+    args: argparse.Namespace,
+    report: Reporter,
+    command: PairControlOut,
+    plan: Plan,
+) -> int:
+    """Split or resync the pairs, with ``plan`` in addition to the command's own effects."""
+    if args.dry_run and check_change(select_changed(units, command), command, report):
+        return USER_ERROR
+    # The array decides even if the status predicts a refusal, because a resync may first accept a rebuilt peer.
+    plan += await plan_changes(session, units, command, args)
+    if args.dry_run:
+        return print_plan(args, plan, is_confirmed=args.force)
+    plan.require_confirmation(is_forced=args.force)
+    return USER_ERROR if await change_pairs(session, units, command, args.timeout_seconds, report) else OK
+
+
+def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_common_arguments(parser)
+    parser.add_argument("--writable", action="store_true", help="let hosts write to the secondary replica too")
+    add_force(parser)
+
+
+async def _split(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter) -> int:
+    command = PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE if args.writable else PairOption.NONE)
+    if all(_is_split_as(unit.status, is_writable=args.writable) for unit in units):
+        return print_plan(args, Plan()) if args.dry_run else OK
+    return await _change(session, units, args, report, command, Plan())
+
+
+def _is_split_as(status: PairStatus, *, is_writable: bool) -> bool:
+    return status.state is PairState.PSUS and (StatusFlag.S_VOL_WRITABLE in status.flags) is is_writable
+
+
+def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_common_arguments(parser)
+    parser.add_argument("--from", dest="source", metavar="SITE", help="keep this site's data (default: the primary's)")
+    text = "with --from: use that replica even if it is inconsistent, stale, rolled back or on a failed disk"
+    parser.add_argument("--incomplete", action="store_true", help=text)
+    parser.add_argument("--wait", action="store_true", help="wait for the copy to finish, and show its progress")
+    add_force(parser)
+
+
+def _check_resync(args: argparse.Namespace) -> None:
+    if args.incomplete and args.source is None:
+        raise UserError("--incomplete requires --from SITE")
+
+
+def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bool = False) -> PairControlOut:
+    """Return the command that resyncs the pairs from the site ``source``, or from their primary. Raises UserError.
+
+    The command names its source by role, so it is conditional on the epoch in which the site has that role.
+    """
+    command = PairControlOut(PairOut.RESYNC)
+    first, *others = (unit.status for unit in select_changed(units, command))
+    is_here, is_primary = source in (first.site, first.serial), first.role is PairRole.P_VOL
+    if source is None and (is_primary or first.state is not PairState.PSUS):
+        return command
+    if source is not None and not (source and (is_here or source in (first.peer_site, first.peer_serial))):
+        sites = f"{first.site or first.serial} or {first.peer_site or first.peer_serial}"
+        raise UserError(f"--from {source}: no such site", fix=f"use {sites}")
+    if any(status.role is not first.role for status in others):
+        raise UserError(f"group {first.group_name} has primaries at both sites", fix="resync its volumes one by one")
+    side = PairOption.GOOD_P_VOL if source is None or is_here is is_primary else PairOption.GOOD_S_VOL
+    options = side | (PairOption.FORCE if is_incomplete else PairOption.NONE)
+    return replace(command, options=options, expected_epoch=first.epoch)
+
+
+async def _resync(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter) -> int:
+    command, plan = build_resync(units, args.source, is_incomplete=args.incomplete), Plan()
+    if args.incomplete:
+        plan = Plan(losses=(Loss(LossKind.DATA, f"{args.name} may lack writes, or be inconsistent, at both sites"),))
+    if args.source is not None or not all(is_in_target_state(command, unit.status) for unit in units):
+        if exit_status := await _change(session, units, args, report, command, plan):
+            return exit_status
+    elif args.dry_run:
+        print_plan(args, Plan())
+    if args.wait and not args.dry_run:
+        units = await follow_progress(session, units, args, is_copying_or_verifying)
+        return NOT_REACHED if check_copy_finished(units, report) else OK
+    return OK
+
+
+def _add_swap_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_common_arguments(parser)
+    parser.set_defaults(force=False, incomplete=False, owner=None)
+
+
+def _add_takeover_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_common_arguments(parser)
+    text = "serve even a superseded, stale or inconsistent replica as it is, and discard its resync image"
+    parser.add_argument("--incomplete", action="store_true", help=text)
+    add_owner(parser)
+    add_force(parser)
+
+
+async def _promote(
+    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter, *, needs_peer: bool
+) -> int:
+    """Make this site the primary."""
+    lost = next((unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags), None)
+    if needs_peer and lost is not None:
+        fix = f"if it is lost, run pairvol pair takeover {args.name}"
+        raise UserError(f"swap {args.name}: {lost.peer_name} is not connected", fix=fix)
+    try:
+        plan = await plan_takeovers(session, units, args, is_forced=True)
+    except TakeoverImpossible as error:
+        return report.fail(args.name, USER_ERROR, str(error))
+    if args.dry_run:
+        return print_plan(args, plan, is_confirmed=args.force)
+    if needs_peer and not plan.actions:
+        report.note(
+            args.name, f"this is the primary site already; to change that, run this at {units[0].status.peer_name}"
+        )
+    plan.require_confirmation(is_forced=args.force)
+    results = await take_over_and_restore(session, units, args, report)
+    return OK if max(results.values()) <= TakeoverResult.PVOL_PSUE else USER_ERROR
+
+
+def _add_throttle_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_common_arguments(parser)
+    parser.add_argument("rate", metavar="RATE", help="bytes per second, such as 20M, or unlimited")
+
+
+async def _throttle(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter) -> int:
+    if args.dry_run:
+        actions = (f"set the copy rate of {unit.status.volume_name} to {args.rate}" for unit in units)
+        return print_plan(args, Plan(tuple(actions)))
+    rate = parse_copy_rate(args.rate, "RATE")
+    return USER_ERROR if await set_copy_rate(session, units, rate, args.timeout_seconds, report) else OK
+
+
+def _add_wait_arguments(parser: argparse.ArgumentParser) -> None:
+    add_name(parser)
+    text = f"{', '.join(_IS_REACHED)} (default: in-sync). A protected volume survives the loss of either site"
+    parser.add_argument("state", nargs="?", choices=_IS_REACHED, default="in-sync", metavar="STATE", help=text)
+    text = "exit with status 1 after this many seconds (default: no limit)"
+    parser.add_argument("-t", "--timeout", type=parse_seconds, default=math.inf, metavar="S", help=text)
+    add_json(parser)
+
+
+async def _wait(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter) -> int:
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + args.timeout
+
+    def list_pending(units: list[PairUnit]) -> list[PairUnit]:
+        pending = [unit for unit in units if not _IS_REACHED[args.state](unit.status)]
+        for status in (unit.status for unit in pending):
+            if status.role is PairRole.SMPL:
+                raise UserError(f"{status.volume_name} is not replicated", fix="see pairvol health")
+            if args.state == "protected" and not status.is_stretched:
+                raise UserError(
+                    f"{status.volume_name} is not active/active, so it never becomes protected", fix="wait for in-sync"
+                )
+        return pending
+
+    units = await follow_progress(session, units, args, lambda units: bool(list_pending(units)) and clock() < deadline)
+    if not (pending := list_pending(units)):
+        return OK
+    states = [f"{unit.status.volume_name} is {unit.status.state_name}" for unit in pending]
+    reasons = format_protection(pending) if args.state == "protected" else states
+    return report.fail(args.name, NOT_REACHED, f"timed out after {args.timeout:g} s; {'; '.join(reasons)}")
+
+
+def _add_verify_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_common_arguments(parser)
+    parser.add_argument("--no-wait", action="store_true", help="return at once; pairvol status -v shows the result")
+
+
+async def _verify(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = await find_selected(session, args)
+    if args.dry_run:
+        actions = (f"compare the replicas of {unit.status.volume_name}, and record the differences" for unit in units)
+        return print_plan(args, Plan(tuple(actions)))
+    if await start_verify(session, units, args.timeout_seconds, Reporter("verify", print_error)):
+        return USER_ERROR
+    units = await follow_progress(session, units, args, lambda units: not args.no_wait and is_verifying(units))
+    outcomes = [] if args.no_wait else [verify_outcome(unit.status) for unit in units]
+    if args.json:
+        keys = "volume", "verify", "mismatches"
+        print(json.dumps([{key: pair_as_json(unit.status)[key] for key in keys} for unit in units], indent=2))
+    else:
+        print("".join(f"{line}\n" for _, line in outcomes), end="")
+    return NOT_REACHED if any(exit_code for exit_code, _ in outcomes) else OK
+
+
+VERIFY = ClientCommand(
+    "volume verify",
+    "compare both replicas while hosts use them",
+    _verify,
+    _add_verify_arguments,
+    epilog=_VERIFY_EPILOG,
+    replaced_options={**_CCI_OPTIONS, "--wait": "no option, because waiting is the default"},
+)
+
+COMMANDS = [
+    ClientCommand(
+        "pair split",
+        "suspend replication; only the primary site gets new writes",
+        _on_selected(_split),
+        _add_split_arguments,
+        sites=SiteRule.ANY,
+        replaced_options={**_CCI_OPTIONS, "-rw": "--writable", "-S": "pairvol volume set NAME --local"},
+    ),
+    ClientCommand(
+        "pair resync",
+        "resume replication, and copy what has changed",
+        _on_selected(_resync),
+        _add_resync_arguments,
+        _check_resync,
+        epilog=_RESYNC_EPILOG,
+        sites=SiteRule.ANY,
+        replaced_options={**_CCI_OPTIONS, "--good": "--from SITE", "--swap": "pairvol pair swap"},
+    ),
+    ClientCommand(
+        "pair swap",
+        "make this site the primary, as for maintenance of the other",
+        _on_selected(partial(_promote, needs_peer=True)),
+        _add_swap_arguments,
+        epilog=_SWAP_EPILOG,
+        sites=SiteRule.CHOSEN,
+        replaced_options={**_CCI_OPTIONS, "--force": "pairvol pair takeover"},
+    ),
+    ClientCommand(
+        "pair takeover",
+        "serve the volumes here without the other site, which is lost",
+        _on_selected(partial(_promote, needs_peer=False)),
+        _add_takeover_arguments,
+        lambda args: parse_owner(args.owner),
+        epilog=_TAKEOVER_EPILOG,
+        sites=SiteRule.CHOSEN,
+        replaced_options={**_CCI_OPTIONS, "--yes-i-know": "--force alone"},
+    ),
+    ClientCommand(
+        "pair throttle",
+        "limit the rate of resyncs and verification, with immediate effect",
+        _on_selected(_throttle),
+        _add_throttle_arguments,
+        lambda args: parse_copy_rate(args.rate, "RATE"),
+        epilog=_THROTTLE_EPILOG,
+        sites=SiteRule.CHOSEN,
+    ),
+    ClientCommand(
+        "pair wait",
+        "wait until the volumes are in sync or in another state, and show the progress",
+        _on_selected(_wait),
+        _add_wait_arguments,
+        sites=SiteRule.ANY,
+    ),
+]

@@ -1,0 +1,160 @@
+"""``pairvol run``: a temporary array with fault injection, for the duration of one command. [IO]"""
+
+import argparse
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from urllib.parse import urlsplit
+
+from storage_model.errors import UserError
+from storage_model.process.service import configure_logging
+from target.cli.array import RunningArray, build_configuration, running_array
+from target.cli.command import LocalCommand
+from target.cli.commands.serve import add_array_arguments
+from target.runtime.event_loop import new_event_loop
+from target.runtime.signals import handle_signals
+
+_EPILOG = """\
+OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level error.
+
+example:
+  pairvol run --volume 64M -- sh -c 'curl -d fail,on=read,lba=100 "$PAIRVOL_CONTROL/faults" && make test'
+
+environment of COMMAND:
+  ISCSI_URL        the first LUN at the first portal, as iscsi://HOST:PORT/TARGET/LUN
+  ISCSI_URLS       every LUN at every portal, separated by spaces
+  ISCSI_PORTAL     HOST:PORT of the first portal
+  ISCSI_TARGET     the target name
+  PAIRVOL_CONTROL  the URL of the HTTP control interface; a GET request lists its resources
+
+exit status:
+  that of COMMAND, or 128 plus the number of the signal that ended it
+  2    invalid options, or the array did not start
+  126  COMMAND cannot be executed
+  127  COMMAND was not found
+"""
+_ANY_PORT = "127.0.0.1:0"
+_MARK = "="
+_FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+_NOT_EXECUTABLE, _NOT_FOUND = 126, 127  # the exit statuses of a shell
+
+
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "pairvol run [OPTION ...] -- COMMAND [ARGUMENT ...]"
+    add_array_arguments(parser)
+    parser.add_argument("--command", dest="words", action="append", help=argparse.SUPPRESS)
+    parser.set_defaults(log_level="error", allow_faults=True)
+
+
+def _mark_command(arguments: list[str]) -> list[str]:
+    """Turn each argument after ``--`` into an option, because argparse would drop a second ``--``."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    if not any(arguments[end + 1 : end + 2]) and not {"-h", "--help"}.intersection(arguments[:end]):
+        raise UserError("run: give the command after --, as in pairvol run --volume 64M -- make test")
+    return [*arguments[:end], *(f"--command={_MARK}{word}" for word in arguments[end + 1 :])]
+
+
+def _run(options: argparse.Namespace) -> int:
+    """Run the command while an array serves, and return its exit status. Raises UserError if the array cannot start."""
+    options.fault_control = options.fault_control or _ANY_PORT
+    if not options.config:
+        options.portal, options.volume = options.portal or [_ANY_PORT], options.volume or ["64MiB"]
+    configure_logging(options.log_level)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the command's exit status
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return runner.run(_serve_command(options, [word.removeprefix(_MARK) for word in options.words]))
+
+
+async def _serve_command(options: argparse.Namespace, command: Sequence[str]) -> int:
+    child = _Child()
+    handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
+    # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
+    with handle_signals(handlers, can_force_exit=lambda: not child.is_running):
+        async with running_array(options, build_configuration(options), hang_up=asyncio.Event()) as running:
+            status = await child.run(command, {**os.environ, **_describe(running), **_bypass_proxy(running)})
+            for fault in running.testbed.faults.list_unfired():
+                print(f"pairvol: warning: {fault.explain_no_hits()}", file=sys.stderr)
+            return status
+
+
+def _describe(running: RunningArray) -> dict[str, str]:
+    """Return the environment variables with which the command finds the array."""
+    urls = running.array.urls
+    return {
+        "ISCSI_URL": urls[0],
+        "ISCSI_URLS": " ".join(urls),
+        "ISCSI_PORTAL": urls[0].split("/")[2],
+        "ISCSI_TARGET": running.array.config.iqn,
+        "PAIRVOL_CONTROL": running.control_url,
+    }
+
+
+def _bypass_proxy(running: RunningArray) -> dict[str, str]:
+    """Return the variables that keep HTTP clients from sending their requests for the control interface to a proxy."""
+    if not any(name.lower() in ("http_proxy", "all_proxy") for name in os.environ):
+        return {}
+    hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+    if hosts != "*":  # which is a wildcard only on its own
+        hosts = ",".join(filter(None, [hosts, urlsplit(running.control_url).hostname]))
+    return {"no_proxy": hosts, "NO_PROXY": hosts}
+
+
+class _Child:
+    """The process of the command, which inherits the standard streams and the process group."""
+
+    def __init__(self) -> None:
+        self._pid: int | None = None
+        self._early_signal: signal.Signals | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._pid is not None
+
+    async def run(self, command: Sequence[str], environment: dict[str, str]) -> int:
+        """Start the command, wait for it, and return its exit status as a shell would report it."""
+        if self._early_signal is not None:
+            return 128 + self._early_signal
+        try:
+            self._pid = _spawn(command, environment)
+        except OSError as error:
+            print(f"pairvol: run: cannot execute {command[0]}: {error.strerror}", file=sys.stderr)
+            return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
+        # WNOWAIT keeps the process ID reserved until no signal can be forwarded to it any more.
+        await asyncio.to_thread(os.waitid, os.P_PID, self._pid, os.WEXITED | os.WNOWAIT)
+        pid, self._pid = self._pid, None
+        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])  # noqa: ASYNC222 - the process has exited
+        return status if status >= 0 else 128 - status
+
+    def forward(self, number: signal.Signals) -> None:
+        if self._pid is None:
+            self._early_signal = number
+        elif not (number in (signal.SIGINT, signal.SIGQUIT) and _is_in_foreground()):  # the terminal has signalled it
+            os.kill(self._pid, number)
+
+
+def _spawn(command: Sequence[str], environment: dict[str, str]) -> int:
+    """Start a process without the signals that this one blocks and that Python ignores. Return its ID."""
+    ignored = signal.SIGPIPE, signal.SIGXFSZ
+    return os.posix_spawnp(command[0], list(command), environment, setsigmask=(), setsigdef=ignored)
+
+
+def _is_in_foreground() -> bool:
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False
+
+
+COMMANDS = [
+    LocalCommand(
+        "run",
+        "run a command against a temporary array with fault injection",
+        _run,
+        _add_arguments,
+        epilog=_EPILOG,
+        translate=_mark_command,
+    )
+]

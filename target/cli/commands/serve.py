@@ -1,0 +1,186 @@
+"""The command ``pairvol serve``, and the options that ``pairvol run`` and ``config check`` share with it. [IO]"""
+
+import argparse
+
+from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag
+from target.cli.array import build_configuration, serve
+from target.cli.command import LocalCommand
+from target.cli.parser import OneLineParser
+from target.configuration.config import DEFAULT_PORTAL, ArrayConfig
+
+_EPILOG = """\
+examples:
+  pairvol serve --portal 127.0.0.1:3260 --volume 256MiB
+  pairvol serve --volume 64MiB,file=disk.img,block=4096 --volume 1GiB
+  pairvol serve --volume 10GiB,file=data.img,full --volume file=install.iso,write-protected,removable
+  pairvol config example site-a >site-a.toml && pairvol serve --config site-a.toml --state-dir state-a
+
+volume settings for --volume (a [[volumes]] section has equivalent keys):
+  SIZE             the capacity, such as 256MiB or 10GiB; must come first
+  file=PATH        store the data in this file or block device; SIZE is optional if it exists
+  rbd=POOL/IMAGE   serve this Ceph RBD image; omit SIZE. Optional: ceph-conf=FILE and ceph-user=NAME.
+                   Arrays with different portal group tags can share an image: one is active, the others standby
+  nbd=URI          serve this NBD export (nbd://HOST/NAME or nbd+unix://?socket=PATH); omit SIZE
+  memory           keep the data in memory; it is lost at exit. Without file, rbd, nbd or memory, the volume is
+                   a file in --state-dir if that is given, and otherwise in memory
+  block=512|4096   logical block size in bytes (default: 512)
+  physical=SIZE    physical block size reported to hosts for alignment (default: the logical block size)
+  thin | full      thin (default): allocate space on write and free it on UNMAP; full: allocate it at creation
+  write-protected  serve the volume read-only; several arrays can then share the file
+  removable        allow hosts to eject and load the medium
+  encrypted        encrypt the data with a key that SANITIZE can replace; a file's key is stored in PATH.key
+  name=NAME        the volume's name (default: volume0, volume1, ...)
+  vendor=TEXT      the vendor in the INQUIRY data (default: PAIRVOL); likewise product=TEXT and revision=TEXT
+  quorum           mark the volume as a cluster's quorum disk
+
+access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses, luns and volumes):
+  initiator=PATTERN        match this iSCSI name or shell pattern (default: *)
+  address=NETWORK          match this source address, such as 192.0.2.0/24 or ::1; repeatable (default: any)
+  lun=N                    expose this LUN; repeatable (default: all)
+  volume=NAME              expose this volume, instead of lun; repeatable
+  read-only                reject writes
+  admin                    allow pair control and management with pairvol
+  chap-user=NAME           require CHAP with this user name, and one of the next two settings
+  chap-secret-file=FILE    read the CHAP secret from this file, which must be readable only by its owner
+  chap-secret-env=NAME     read the CHAP secret from this environment variable
+  mutual-user=NAME         authenticate the target with this user name if the initiator requests mutual CHAP
+  mutual-secret-file=FILE  read the mutual CHAP secret from this file
+  mutual-secret-env=NAME   read the mutual CHAP secret from this environment variable
+  --discovery and the [discovery] section accept only the chap- and mutual- settings.
+
+login keys for --login and the [login] section (RFC 7143; discovery sessions keep the defaults):
+  HeaderDigest, DataDigest   CRC32C or None; an initiator that does not accept the value cannot log in
+  InitialR2T, ImmediateData  Yes or No
+  MaxBurstLength, FirstBurstLength, MaxRecvDataSegmentLength (bytes), MaxOutstandingR2T, DefaultTime2Wait (seconds)
+
+output:
+  one iscsi:// URL per LUN and portal, the http:// URL of --fault-control, then the line "ready"
+
+signals:
+  SIGINT   stop
+  SIGTERM  request a logout from all initiators, then stop
+  SIGHUP   reload --config while serving: add, remove or grow volumes, and update pairs, access rules, portals, the
+           link, the witness, secrets, copy rates, ALUA states and redirects. pairvol config reload does the same,
+           but waits for the result and prints any error
+
+exit status:
+  0  stopped by a signal
+  2  invalid arguments or configuration, or a startup failure
+"""
+
+
+def add_array_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options that configure an array."""
+    parser.add_argument("--config", metavar="FILE", help="read this TOML file; other options override its settings")
+    parser.add_argument(
+        "--portal",
+        action="append",
+        metavar="HOST:PORT[,TAG]",
+        help=f"listen for iSCSI at this address (default: {DEFAULT_PORTAL}) in portal group TAG (default: 1);"
+        " port 0 picks a free port; repeatable",
+    )
+    parser.add_argument(
+        "--advertise",
+        action="append",
+        metavar="HOST:PORT[,TAG]",
+        help="address that discovery reports for portal group TAG (default: 1), for NAT and containers; repeatable",
+    )
+    parser.add_argument(
+        "--discovery",
+        metavar="SETTING[,...]",
+        help="require CHAP for discovery sessions; see the settings below (default: no authentication)",
+    )
+    parser.add_argument(
+        "--volume",
+        action="append",
+        metavar="SIZE[,SETTING...]",
+        help="serve a volume; see the settings below; repeatable, with LUNs numbered from 0",
+    )
+    parser.add_argument(
+        "--access",
+        action="append",
+        metavar="SETTING[,...]",
+        help="add an access rule; see the settings below; repeatable, and the first matching rule applies"
+        " (default: every initiator may use every LUN)",
+    )
+    parser.add_argument(
+        "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
+    )
+    parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated from the serial number)")
+    parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker")
+    for key, (metavar, text) in BROKER_KEYS.items():
+        parser.add_argument(broker_flag(key), metavar=metavar, help=text)
+    parser.add_argument(broker_flag(FORBIDDEN_KEY), help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--background-rate",
+        metavar="SIZE",
+        help="bytes per second that SANITIZE and FORMAT UNIT may write; at least 1MiB (default: 128MiB)",
+    )
+    _add_fault_arguments(parser)
+    _add_operation_arguments(parser)
+
+
+def _add_fault_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--allow-faults", action="store_true", help="let initiators inject faults with pairvol fault; for tests only"
+    )
+    parser.add_argument(
+        "--fault-control",
+        metavar="HOST:PORT",
+        help="with --allow-faults: record requests, and serve the HTTP control interface at this loopback address",
+    )
+
+
+def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options for the state directory, monitoring, tracing and checking."""
+    parser.add_argument(
+        "--state-dir",
+        metavar="DIR",
+        help="directory for metadata, default volume files and the settings of pairvol init and pairvol"
+        " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
+    )
+    parser.add_argument(
+        "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra (http.listen)"
+    )
+    parser.add_argument("--http-token-file", metavar="FILE", help="file with the web UI's password (http.token_file)")
+    parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
+    parser.add_argument(
+        "--http-host", action="append", metavar="NAME", help="a DNS name of the web UI; repeatable (http.hosts)"
+    )
+    parser.add_argument(
+        "--trace",
+        action="append",
+        metavar="cdb|FILE.pcapng",
+        help="cdb: log each SCSI command; FILE.pcapng: capture the iSCSI traffic for Wireshark; repeatable",
+    )
+    parser.add_argument(
+        "--log-level",
+        choices=["debug", "info", "warning", "error"],
+        default="info",
+        help="minimum severity to log (default: info)",
+    )
+
+
+def parse_array_arguments(arguments: list[str]) -> argparse.Namespace:
+    """Parse the options of ``pairvol serve``. Raises UserError."""
+    parser = OneLineParser("pairvol serve")
+    add_array_arguments(parser)
+    return parser.parse_args(arguments)
+
+
+def load_configuration(arguments: list[str]) -> tuple[ArrayConfig, str]:
+    """Return the configuration and the log level for these options of ``pairvol serve``. Raises UserError."""
+    options = parse_array_arguments(arguments)
+    return build_configuration(options), options.log_level
+
+
+COMMANDS = [
+    LocalCommand(
+        "serve",
+        "run an array: serve volumes over iSCSI, and replicate them to the other site",
+        serve,
+        add_array_arguments,
+        epilog=_EPILOG,
+        replaced_options={"--check": "pairvol config check", "--example": "pairvol config example"},
+    )
+]

@@ -1,0 +1,140 @@
+"""The commands ``pairvol init`` and ``pairvol join``. [IO]"""
+
+import argparse
+import json
+import shlex
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from storage_model.options.address import ISCSI_PORT
+from storage_model.process.locations import default_state_dir
+from storage_model.protocol.management import JsonObject
+from target.cli.command import LocalCommand
+from target.management.setup.options import LINK_PORT, WITNESS_OPTIONS
+
+_EPILOG = """\
+example:
+  a$ pairvol init berlin --address 192.0.2.1 --witness https://192.0.2.9:2379 --witness-ca ca.pem
+  b$ pairvol join paris --address 192.0.2.2 TOKEN
+  Then start pairvol serve at both sites, and continue with pairvol volume add and pairvol host add.
+
+Both commands can be repeated. A token works once, and expires after 24 hours.
+
+exit status:
+  0  success; for join, also if the first site does not answer and the array will complete the join
+  2  invalid arguments, or a refused token or state directory
+"""
+
+
+def add_state_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of a command that works on a state directory instead of a running array."""
+    parser.add_argument(
+        "-a", "--state-dir", metavar="DIR", help="default: /var/lib/pairvol for root, else ~/.local/state/pairvol"
+    )
+    parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
+
+
+def _add_init_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_site_arguments(parser)
+    parser.add_argument("--target-name", metavar="IQN", help="one iSCSI target name for both sites (default: one each)")
+    parser.add_argument("--witness", action="append", metavar="URL", help="a member of an etcd cluster; repeatable")
+    for key, (option, metavar, text) in WITNESS_OPTIONS.items():
+        parser.add_argument(option, dest=key, metavar=metavar, help=text)
+    add_state_arguments(parser)
+
+
+def _add_join_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_site_arguments(parser)
+    parser.add_argument("token", metavar="TOKEN", help="the join token, or - to read it from standard input")
+    parser.add_argument(
+        "--file",
+        action="append",
+        default=[],
+        metavar="VOLUME=PATH",
+        help="for a replacement: overwrite this file or block device with the volume; repeatable"
+        " (default: a file in the state directory)",
+    )
+    parser.add_argument("--force", action="store_true", help="overwrite a --file even if it has data")
+    add_state_arguments(parser)
+
+
+def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("site", metavar="SITE", help="the name of this site, such as berlin")
+    parser.add_argument(
+        "--address", required=True, metavar="IP", help="the address at which hosts and the other site reach this one"
+    )
+    parser.add_argument("--iscsi-port", type=_parse_port, metavar="N", help=f"default: {ISCSI_PORT}")
+    parser.add_argument(
+        "--link-port", type=_parse_port, metavar="N", help=f"for replication and joins (default: {LINK_PORT})"
+    )
+    parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra")
+
+
+def _parse_port(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) <= 5 and 0 < int(text) <= 0xFFFF):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a port number (1 to 65535)")
+    return int(text)
+
+
+def _format_settings(result: JsonObject) -> Iterator[str]:
+    yield f"  state    {result['state_dir']}"
+    yield f"  iSCSI    {result['portal']}, {result['iqn']}"
+    yield f"  link     {result['link']}, TLS"
+    if result.get("status") != "pending":
+        yield f"  witness  {', '.join(result['witness']) or 'none; automatic failover needs pairvol witness set URL'}"
+    if result["http"]:
+        password = f", password in {file}" if (file := result["http_password_file"]) else ""
+        yield f"  web UI   http://{result['http']}/{password}"
+    if result.get("volumes"):
+        yield f"  volumes  {', '.join(result['volumes'])}; {result['peer_site']} copies them once this array runs"
+
+
+def _format_headline(result: JsonObject) -> str:
+    site, peer = result["site"], result["peer_site"]
+    if result.get("status") == "pending":
+        return f"Site {site} is set up, but has not joined yet: {result['reason']}."
+    if result.get("status") == "joined":
+        return f"Site {site} has joined {peer}."
+    if result.get("reason"):
+        return f"Site {site} is already joined with {peer}.\n{result['reason']}"
+    return f"Site {site} is set up." if peer is None else f"Site {site} is already joined with {peer}."
+
+
+def _format_result(result: JsonObject) -> Iterator[str]:
+    if "site" in result:
+        yield _format_headline(result)
+        yield from _format_settings(result)
+        if not result["is_running"]:
+            is_default = Path(result["state_dir"]) == default_state_dir()
+            yield "Start the array:"
+            yield "  pairvol serve" + ("" if is_default else f" --state-dir {shlex.quote(result['state_dir'])}")
+    if result.get("status") == "pending":
+        yield f"The array completes the join as soon as {result['peer_site']} answers. Check with pairvol health."
+    if result.get("token"):
+        expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result["expires_at"]))
+        yield f"At the second site, run this with its name and address. The token works once, until {expiry}:"
+        yield f"  pairvol join SITE --address IP {result['token']}"
+
+
+def run_setup(args: argparse.Namespace) -> int:
+    """Run ``init``, ``join`` or ``site token``."""
+    from target.management.setup.command_line import run_command  # slow to import; other site commands do not need it
+
+    result = run_command(args)
+    print(json.dumps(result, indent=2) if args.json else "\n".join(_format_result(result)))
+    return 0
+
+
+COMMANDS = [
+    LocalCommand(
+        "init", "set up the first site, and print a join token", run_setup, _add_init_arguments, epilog=_EPILOG
+    ),
+    LocalCommand(
+        "join",
+        "set up the second site, or a replacement for a lost site",
+        run_setup,
+        _add_join_arguments,
+        epilog=_EPILOG,
+    ),
+]

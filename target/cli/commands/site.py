@@ -1,0 +1,221 @@
+"""The commands of ``pairvol site``: addresses, credentials, replacement and removal. [IO]"""
+
+import argparse
+import time
+from typing import Any
+
+from storage_model.errors import UserError
+from storage_model.management.configuration import PORTAL_SET, PortalSetRequest, PortalSetResult
+from storage_model.management.grants import (
+    GRANT_LIST,
+    GRANT_REVOKE,
+    GRANT_ROTATE,
+    Grant,
+    GrantListResult,
+    GrantRotateResult,
+)
+from storage_model.management.link import (
+    LINK_MOVE,
+    LINK_RECONNECT,
+    LINK_REKEY,
+    LINK_TRUST,
+    LinkMoveRequest,
+    LinkMoveResult,
+    LinkReconnectResult,
+    LinkRekeyResult,
+    LinkTrustResult,
+)
+from storage_model.management.site import (
+    SITE_LIST,
+    SITE_REMOVE,
+    SITE_REPLACE,
+    SiteListResult,
+    SiteRemoveResult,
+    SiteReplaceResult,
+)
+from target.cli.array_view import format_table
+from target.cli.client import Call, array_command, choosing_command
+from target.cli.command import LocalCommand
+from target.cli.commands.setup import add_state_arguments, run_setup
+from target.cli.connection import SiteRule
+
+_EPILOG = """\
+Run this on the machine of the site that survives. Nothing changes until the token is used. Then the lost machine is
+locked out, and the new one receives its identity, volumes, hosts and witness. WWIDs and reservations stay.
+"""
+
+
+def _format_replace(result: SiteReplaceResult) -> str:
+    site, survivor = result.site, result.survivor
+    if result.status == "rebuilding":
+        return (
+            f"{site} has been replaced, and {survivor} is copying the volumes to it; follow with pairvol status --watch"
+        )
+    expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result.expires_at))
+    lines = [
+        f"On the new machine, run this with its address. The token works once, until {expiry}:",
+        f"  pairvol join {site} --address {result.address} {result.token}",
+        f"Then start pairvol serve there. {survivor} copies all volumes to it, and locks the old machine out.",
+        "The administrator's secret changes at that time; run pairvol config profile again for remote administration.",
+        f"If {site} returns before, the token is void.",
+    ]
+    if volumes := result.external_volumes:
+        options = " ".join(f"--file {name}=PATH" for name in volumes)
+        lines.append(f"To keep volumes outside its state directory, as {survivor} does, add {options}")
+    return "\n".join(lines)
+
+
+def _format_removal(result: SiteRemoveResult) -> str:
+    return (
+        f"{result.site} is removed, and {result.survivor} has a new administrator's secret.\n"
+        f"To keep using {result.site} alone, run there: pairvol site remove {result.survivor} --force"
+    )
+
+
+def _format_sites(result: SiteListResult) -> str:
+    rows = [("SITE", "STATE", "LINK ADDRESS", "PORTALS", "TARGET")]
+    for site in result.sites:
+        state = "this site" if site is result.sites[0] else "connected" if site.target else "not connected"
+        rows.append((site.name, state, site.link_address or "-", ", ".join(site.portals) or "-", site.target or "-"))
+    return "\n".join(format_table(rows))
+
+
+def _format_credentials(result: GrantListResult) -> str:
+    heading = ("KIND", "NAME", "SITES", "EXPIRES", "DETAIL")
+    rows = [(each.kind, each.name, ", ".join(each.sites), _format_expiry(each), each.detail) for each in result.grants]
+    header, *table = format_table([heading, *rows])
+    lines = [header]
+    for line, grant in zip(table, result.grants, strict=True):
+        commands = ("rotate", grant.rotate), ("revoke", grant.revoke)
+        lines += [line, *(f"  {verb}: {command}" for verb, command in commands if command)]
+    if result.missing_site:
+        lines.append(f"{result.missing_site} is not connected, so its credentials are not listed")
+    return "\n".join(lines)
+
+
+def _format_expiry(grant: Grant) -> str:
+    return "-" if grant.expires_at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(grant.expires_at))
+
+
+def _add_list_arguments(parser: argparse.ArgumentParser) -> None:
+    text = "list tokens, accounts, certificates and exports, with the commands that renew and revoke them"
+    parser.add_argument("--credentials", action="store_true", help=text)
+
+
+def _choose_list(args: argparse.Namespace) -> Call[Any, Any]:
+    return Call(GRANT_LIST, _format_credentials) if args.credentials else Call(SITE_LIST, _format_sites)
+
+
+def _format_trust(result: LinkTrustResult) -> str:
+    text = f"the certificate of {result.peer} is accepted"
+    return f"{text}; now run at {result.peer}: {result.next_command}" if result.next_command else text
+
+
+def _format_move(result: LinkMoveResult) -> str:
+    text = f"the link address of {result.site} is {result.address}"
+    if peer := result.pending_at:
+        return f"{text}, but {peer} is not connected; run this there too: {result.command}"
+    return f"{text}\nThe established connection is unchanged. Before you remove the old address: pairvol site reconnect"
+
+
+def _format_portals(result: PortalSetResult) -> str:
+    text = f"{result.site} accepts iSCSI logins at {', '.join(result.portals)}"
+    if not result.removed:
+        return text
+    return f"{text}\nSessions at {', '.join(result.removed)} stay open, but their hosts cannot log in there again."
+
+
+def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", nargs="?", metavar="SITE", help="the site to change (default: this one)")
+    setting = parser.add_mutually_exclusive_group(required=True)
+    setting.add_argument("--link-address", metavar="ADDRESS[:PORT]", help="its address for replication")
+    setting.add_argument(
+        "--portal", action="extend", nargs="+", metavar="ADDRESS[:PORT]", help="all addresses at which hosts log in"
+    )
+    setting.add_argument(
+        "--trust",
+        dest="fingerprint",
+        metavar="FINGERPRINT",
+        help="accept this certificate of the other site, which site list --credentials shows there",
+    )
+    parser.add_argument("--tag", type=int, metavar="N", help="with --portal: the portal group, if there are several")
+
+
+def _choose_setting(args: argparse.Namespace) -> Call[Any, Any]:
+    if args.portal:
+        return Call(PORTAL_SET, _format_portals, lambda args: PortalSetRequest(tuple(args.portal), args.tag, args.name))
+    if args.tag is not None:
+        raise UserError("--tag requires --portal")
+    if args.link_address is not None:
+        return Call(LINK_MOVE, _format_move, lambda args: LinkMoveRequest(args.name, args.link_address))
+    if args.name is not None:
+        raise UserError("--trust changes only the site that runs it", fix=f"omit {args.name}")
+    return Call(LINK_TRUST, _format_trust)
+
+
+def _format_reconnect(result: LinkReconnectResult) -> str:
+    text = f"reconnected to {result.peer}{' with TLS' if result.encrypted else ''}"
+    return f"{text}; not in sync again yet: {', '.join(result.pending)}" if result.pending else text
+
+
+def _format_rekey(result: LinkRekeyResult) -> str:
+    return f"{' and '.join(result.sites)} use new certificates; the old credentials are no longer accepted"
+
+
+def _format_rotation(result: GrantRotateResult) -> str:
+    text = f"the old secret no longer works at {' and '.join(result.sites)}; the new one is in {result.file}"
+    return f"{text}\n{result.absent_site} accepts the old one until it connects" if result.absent_site else text
+
+
+def _add_rekey_arguments(parser: argparse.ArgumentParser) -> None:
+    text = (
+        "link (default): the certificates of both sites; admin: the administrator's secret; web: the web UI's password"
+    )
+    parser.add_argument("name", nargs="?", choices=("link", "admin", "web"), default="link", help=text)
+
+
+def _choose_rekey(args: argparse.Namespace) -> Call[Any, Any]:
+    return Call(LINK_REKEY, _format_rekey) if args.name == "link" else Call(GRANT_ROTATE, _format_rotation)
+
+
+COMMANDS = [
+    choosing_command(
+        "site list",
+        "list the sites and their addresses, or their credentials",
+        _choose_list,
+        _add_list_arguments,
+        is_read_only=True,
+        sites=SiteRule.ANY,
+    ),
+    choosing_command(
+        "site set",
+        "change the addresses of a site while hosts keep running",
+        _choose_setting,
+        _add_set_arguments,
+        needs_chosen_site=lambda args: args.link_address is None or args.name is None,
+    ),
+    array_command(
+        LINK_RECONNECT, "reconnect the sites with the current settings; hosts pause briefly", _format_reconnect
+    ),
+    array_command(
+        SITE_REPLACE,
+        "print a token with which a new machine replaces the lost site",
+        _format_replace,
+        lambda parser: parser.add_argument("name", metavar="SITE", help="the lost site"),
+        epilog=_EPILOG,
+    ),
+    array_command(
+        SITE_REMOVE,
+        "remove the other site for good, once no volume is replicated",
+        _format_removal,
+        lambda parser: parser.add_argument("name", metavar="SITE", help="the other site"),
+    ),
+    choosing_command("site rekey", "replace generated certificates or secrets", _choose_rekey, _add_rekey_arguments),
+    LocalCommand("site token", "print a new join token for the second site", run_setup, add_state_arguments),
+    array_command(
+        GRANT_REVOKE,
+        "invalidate a join token",
+        lambda result: f"{result.site} no longer accepts the token {result.name}",
+        lambda parser: parser.add_argument("name", metavar="TOKEN", help="its name in site list --credentials"),
+    ),
+]

@@ -1,0 +1,185 @@
+"""The commands ``pairvol snapshot create``, ``list``, ``export``, ``unexport``, ``restore`` and ``delete``. [IO]"""
+
+import argparse
+import time
+
+from storage_model.management.exports import (
+    SNAPSHOT_EXPORT,
+    SNAPSHOT_UNEXPORT,
+    ExportRequest,
+    ExportResult,
+    UnexportResult,
+)
+from storage_model.management.snapshot import (
+    SNAPSHOT_CREATE,
+    SNAPSHOT_DELETE,
+    SNAPSHOT_LIST,
+    SNAPSHOT_RESTORE,
+    RestoreResult,
+    SnapshotInfo,
+    SnapshotList,
+    SnapshotResult,
+)
+from storage_model.options.sizes import format_bytes
+from target.cli.array_view import format_table
+from target.cli.client import array_command
+from target.cli.connection import SiteRule
+
+_NAME_HELP = "name of a volume or a group"
+_CREATE_EPILOG = """\
+The snapshot is crash-consistent across all volumes of NAME, and is stored at one site only.
+
+example:
+  pairvol snapshot create shop before-upgrade"""
+
+_RESTORE_EPILOG = """\
+ALL WRITES SINCE THE SNAPSHOT ARE LOST, at both sites, unless you take another snapshot first. Run the command at the
+site that has the snapshot. The volumes get new WWIDs, so detach them on the hosts first, and rescan afterwards. Pairs
+are resynced from the restored replica. The reservations and all snapshots stay. After a crash, the array continues the
+restore by itself.
+
+example:
+  pairvol snapshot restore shop before-upgrade --force"""
+
+
+def _add_names(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments NAME and SNAPSHOT."""
+    parser.add_argument("name", metavar="NAME", help=_NAME_HELP)
+    parser.add_argument("snapshot", metavar="SNAPSHOT", help="name of the snapshot")
+
+
+def _add_names_and_site(parser: argparse.ArgumentParser) -> None:
+    _add_names(parser)
+    parser.add_argument("--site", help="the site of the snapshot (default: this one)")
+
+
+def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_names(parser)
+    parser.add_argument("--site", help="refuse the restore unless the array is at this site; select the array with -a")
+    parser.add_argument(
+        "--keep-wwid", action="store_true", help="keep the WWIDs; only if no host has the disks attached"
+    )
+    parser.add_argument("--abort", action="store_true", help="stop the restore, and return to the other site's data")
+
+
+def _format_time(snapshot: SnapshotInfo) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.created_at))
+
+
+def _add_notes(result: SnapshotResult | SnapshotList, *lines: str) -> str:
+    return "\n".join((*lines, *(f"note: {note}" for note in result.notes)))
+
+
+def _format_created(result: SnapshotResult) -> str:
+    volumes = ", ".join(result.volumes)
+    return _add_notes(result, f"snapshot {result.snapshot} of {result.name} created at {result.site}: {volumes}")
+
+
+def _format_restored(result: RestoreResult) -> str:
+    what = f"snapshot {result.snapshot} of {_format_time(result)}"
+    lines = [f"{result.name} restored to {what}: {format_bytes(result.restored_bytes)} written"]
+    if result.is_aborted:
+        lines = [f"the restore of {result.name} to {what} is aborted"]
+    lines += [f"  volume {name}: WWID {wwid}" for name, wwid in result.wwids.items()]
+    lines += [f"  pair {name}: {state}" for name, state in result.pairs.items()]
+    return _add_notes(result, *lines)
+
+
+def _format_deleted(result: SnapshotResult) -> str:
+    return _add_notes(result, f"snapshot {result.snapshot} of {result.name} deleted at {result.site}")
+
+
+def _describe_state(snapshot: SnapshotInfo) -> str:
+    kind = " (resync image)" if snapshot.kind == "resync" else ""
+    kind += f", exported to {snapshot.exported_to}" if snapshot.exported_to else ""
+    return f"{snapshot.state}{kind}" + (f": {snapshot.problem}" if snapshot.problem else "")
+
+
+def _format_list(result: SnapshotList) -> str:
+    rows = [("NAME", "SNAPSHOT", "SITE", "CREATED", "USED", "STATE")]
+    for each in result.snapshots:
+        used = format_bytes(each.used_bytes)
+        rows.append((each.name, each.snapshot, each.site, _format_time(each), used, _describe_state(each)))
+    lines = format_table(rows) if rows[1:] else ["no snapshots; take one with pairvol snapshot create NAME SNAPSHOT"]
+    return _add_notes(result, "\n".join(lines))
+
+
+_EXPORT_EPILOG = """\
+Each volume of the snapshot gets a LUN with a WWID of its own, which only HOST sees. Writes, such as a journal replay,
+change neither the snapshot nor the volume. Repeat the command to print the URLs again.
+
+example:
+  pairvol snapshot export shop nightly --host iqn.2026-11.org.example:backup"""
+
+
+def _add_export_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_names_and_site(parser)
+    host_help = "initiator name, or its part after the colon if the host has an access rule"
+    parser.add_argument("--host", dest="export_host", metavar="HOST", required=True, help=host_help)
+    access = parser.add_mutually_exclusive_group()
+    for flag, is_writable, text in (
+        ("--writable", True, "accept writes, and discard them at the unexport (default, unless the host is read-only)"),
+        ("--read-only", False, "reject writes; a file system that was in use then does not mount"),
+    ):
+        access.add_argument(flag, dest="writable", action="store_const", const=is_writable, help=text)
+    quota_help = "how much of each volume the host may change (default: a tenth, and at least 1G)"
+    parser.add_argument("--quota", metavar="SIZE", help=quota_help)
+
+
+def _build_export_request(args: argparse.Namespace) -> ExportRequest:
+    return ExportRequest(
+        args.name, args.snapshot, args.site, host=args.export_host, writable=args.writable, quota=args.quota
+    )
+
+
+def _format_export(result: ExportResult) -> str:
+    rows = [("VOLUME", "LUN", "WWID", "QUOTA", "URL")]
+    for each in result.luns:
+        quota = format_bytes(each.quota_bytes) if result.writable else "-"
+        rows += [(each.volume, str(each.lun), each.wwid, quota, url) for url in each.urls]
+    title = f"{_describe(result)} is exported to {result.host}, {'writable' if result.writable else 'read-only'}"
+    return "\n".join((title, *format_table(rows), *([f"warning: {result.warning}"] if result.warning else [])))
+
+
+def _describe(result: UnexportResult) -> str:
+    return f"snapshot {result.snapshot} of {result.name} at {result.site}"
+
+
+COMMANDS = [
+    array_command(
+        SNAPSHOT_CREATE,
+        "take a snapshot of a volume or group while hosts use it",
+        _format_created,
+        _add_names_and_site,
+        epilog=_CREATE_EPILOG,
+    ),
+    array_command(
+        SNAPSHOT_LIST,
+        "list the snapshots and resync images of both sites",
+        _format_list,
+        lambda parser: parser.add_argument("name", metavar="NAME", nargs="?", help=f"{_NAME_HELP} (default: all)"),
+        sites=SiteRule.ANY,
+    ),
+    array_command(
+        SNAPSHOT_EXPORT,
+        "show a snapshot to one host, for a backup or a drill",
+        _format_export,
+        _add_export_arguments,
+        _build_export_request,
+        epilog=_EXPORT_EPILOG,
+    ),
+    array_command(
+        SNAPSHOT_UNEXPORT,
+        "remove the LUNs of an exported snapshot, and discard the writes to them",
+        lambda result: f"{_describe(result)} {'is no longer' if result.luns else 'was not'} exported",
+        _add_names_and_site,
+    ),
+    array_command(
+        SNAPSHOT_RESTORE,
+        "return the volumes to a snapshot, and resync their pairs",
+        _format_restored,
+        _add_restore_arguments,
+        epilog=_RESTORE_EPILOG,
+    ),
+    array_command(SNAPSHOT_DELETE, "delete a snapshot, and free its space", _format_deleted, _add_names_and_site),
+]

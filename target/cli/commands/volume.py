@@ -1,0 +1,296 @@
+"""The commands of ``pairvol volume``. [IO]"""
+
+import argparse
+import os
+
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_client import PairRefused, send_pair_control
+from initiator_shim.pair_control.exit_codes import OK
+from initiator_shim.pair_control.hints import general_hint
+from storage_model.errors import UserError
+from storage_model.management.catalog import Mode
+from storage_model.management.plan import Plan
+from storage_model.management.stores import VOLUME_ACCEPT, VOLUME_REPLACE, AcceptResult, ReplaceRequest, ReplaceResult
+from storage_model.management.volumes import (
+    VOLUME_ADD,
+    VOLUME_GROW,
+    VOLUME_LIST,
+    VOLUME_REMOVE,
+    VOLUME_SET,
+    ListedVolume,
+    VolumeAddRequest,
+    VolumeGrowResult,
+    VolumeListResult,
+    VolumeRemoveResult,
+    VolumeResult,
+)
+from storage_model.options.sizes import format_exact_size
+from storage_model.pair.states import Refusal
+from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from target.cli.array_view import format_table
+from target.cli.client import ClientCommand, array_command, print_plan, print_result
+from target.cli.commands.pair import VERIFY
+from target.cli.connection import SiteRule
+from target.cli.selection import add_json, find_volume
+
+_NOT_REPLICATED = 1
+"""The exit status of ``volume add`` if the pair exists but is not in PAIR."""
+_NOT_IN_SERVICE = 1
+"""The exit status of ``volume accept`` if hosts cannot use the volume yet."""
+_REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive"}
+_ADD_EPILOG = """\
+Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
+an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
+
+example:
+  pairvol volume add db 100G --active-active --group shop"""
+
+_SET_EPILOG = """\
+--local keeps the volume at this site, and removes the other replica but not its file. It also works if the other site
+is lost. Any other change copies the volume again; its WWID stays, and the primary replica keeps serving hosts.
+
+example:
+  pairvol volume set db --active-active --group shop --force"""
+
+_GROW_EPILOG = """\
+Enlarge a block device, an NBD export or an RBD image first, at both sites; SIZE is then optional.
+Volumes cannot shrink.
+
+example:
+  pairvol volume grow db 200G"""
+
+_REPLACE_EPILOG = """\
+The replica gets a new backing store, and is copied from the other site. The WWID and the reservations stay, and the old
+file is left as it is. Repeat the command to complete it after a crash.
+
+example:
+  pairvol volume move db --site paris"""
+
+
+def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:
+    modes = parser.add_mutually_exclusive_group()
+    for mode, text in (
+        (Mode.STRETCHED, "at both sites, which both serve hosts"),
+        (Mode.REPLICATED, "at both sites, of which only the primary serves hosts"),
+        (Mode.LOCAL, "at this site only"),
+    ):
+        modes.add_argument(mode.option, dest="mode", action="store_const", const=mode, help=text)
+    parser.add_argument(
+        "--fence", choices=("never", "data", "status"), help="fence level of an --active-passive volume"
+    )
+    parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
+
+
+def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    _add_replication_arguments(parser, "the current one, or NAME")
+
+
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument("size", metavar="SIZE", help="size, such as 100G")
+    _add_replication_arguments(parser, "NAME")
+    parser.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
+    parser.add_argument("--block", type=int, choices=(512, 4096), help="block size in bytes (default: 512)")
+    parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
+    parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
+    parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the state directory)")
+    parser.add_argument(
+        "--wwid", help="with --file, keep the disk's WWID from another target, as multipath -ll shows it"
+    )
+    parser.add_argument("--peer-file", metavar="PATH", help="new file at the peer, beside its other volumes")
+
+
+def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
+    options = {key: value for key in VolumeAddRequest.__struct_fields__ if (value := getattr(args, key)) is not None}
+    return VolumeAddRequest(**options | ({"file": os.path.abspath(args.file)} if args.file else {}))
+
+
+def _get_exit_status(result: VolumeResult) -> int:
+    return OK if result.state in (None, "PAIR") else _NOT_REPLICATED
+
+
+def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
+    kind = "at this site only" if result.mode is Mode.LOCAL else f"{result.mode}, group {result.group}"
+    rows = [("LUN", result.lun), ("WWID", result.wwid)]
+    rows += [(site.site, url) for site in result.sites for url in site.urls]
+    width = max(len(label) for label, _ in rows)
+    lines = [f"volume {result.name} {changed if result.is_changed else unchanged}: {result.size}, {kind}"]
+    lines += [f"  {label:{width}}  {value}" for label, value in rows]
+    if result.warning:
+        lines.append(f"warning: {result.warning}")
+    elif result.is_protected:
+        lines.append("protected: if either site is lost, the other takes over")
+    return "\n".join(lines)
+
+
+def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument(
+        "--erase", action="store_true", help="also delete the volume's files; any other loss still needs --force"
+    )
+
+
+def _format_removed(result: VolumeRemoveResult) -> str:
+    lines = [f"volume {result.name} {'removed' if result.sites else 'was already removed'}"]
+    for site in result.sites:
+        outcome = f"erased {site.file}" if site.is_erased else f"the data is kept in {site.file}"
+        if site.defined_in:
+            outcome = (
+                f"unpaired, but still served; delete its section in {site.defined_in}, and run pairvol config reload"
+            )
+        lines.append(f"  {site.site}: {outcome}")
+    if result.absent_site:
+        lines.append(
+            f"  {result.absent_site}: not connected; it removes its replica when it connects, and keeps the file"
+        )
+    return "\n".join(lines)
+
+
+def _describe_state(volume: ListedVolume) -> str:
+    if volume.pending:
+        return "being removed" if volume.pending == "remove" else "being added"
+    return "offline" if volume.is_offline else volume.pair_state or "-"
+
+
+def _format_list(result: VolumeListResult) -> str:
+    if not result.volumes:
+        return f"{result.site} has no volumes; add one with pairvol volume add NAME SIZE"
+    rows = [("NAME", "LUN", "SIZE", "MODE", "GROUP", "WWID", "STATE")] + [
+        (each.name, str(each.lun), each.size, each.mode, each.group or "-", each.wwid, _describe_state(each))
+        for each in result.volumes
+    ]
+    return "\n".join(format_table(rows))
+
+
+def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument("size", metavar="SIZE", nargs="?", help="new total size (default: that of the backing store)")
+
+
+def _format_grown(result: VolumeGrowResult) -> str:
+    size, old_size = format_exact_size(result.size_bytes), format_exact_size(result.old_size_bytes)
+    change = f"has grown from {old_size} to {size}" if result.is_changed else f"already has {size}"
+    later = f"; {result.absent_site} follows when it connects, and needs the space" if result.absent_site else ""
+    return "\n".join(
+        (
+            f"volume {result.name} {change} at {' and '.join(result.sites)}{later}",
+            "On each Linux host that uses it, run these commands, and then grow the file system:",
+            "  iscsiadm -m session --rescan",
+            f"  multipathd resize map {result.wwid}",
+            "  multipathd reconfigure",
+        )
+    )
+
+
+def _add_replace_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument("--site", required=True, help="the site whose replica moves")
+    parser.add_argument(
+        "--file", metavar="PATH", help="new file or block device; only on that site's machine (default: NAME.N.img)"
+    )
+    parser.add_argument("--no-wait", action="store_true", help="return as soon as the copy has started")
+
+
+def _build_replace_request(args: argparse.Namespace) -> ReplaceRequest:
+    return ReplaceRequest(args.name, args.site, args.file and os.path.abspath(args.file), args.no_wait)
+
+
+def _format_replaced(result: ReplaceResult) -> str:
+    outcome = "replaced" if result.is_changed else "was already replaced (to move it again, give --file)"
+    lines = [f"volume {result.name} at {result.site} {outcome}: {result.file}, {result.state}"]
+    if result.old not in (None, result.file):
+        lines.append(f"  {result.old} is no longer used, and was not erased")
+    return "\n".join(lines)
+
+
+def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="the offline volume")
+    parser.add_argument(
+        "--same-data", action="store_true", help="the file is an exact copy: keep the WWID and the snapshots"
+    )
+
+
+def _format_accepted(result: AcceptResult) -> str:
+    state = f"is not in service: {result.problem}" if result.problem else f"is online, with WWID {result.wwid}"
+    return f"volume {result.name} at {result.site} {state}"
+
+
+def _add_activate_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("volumes", nargs="+", metavar="VOLUME", help="names or LUNs of the volumes")
+    add_json(parser)
+
+
+async def _run_activate(session: IscsiSession, args: argparse.Namespace) -> int:
+    units = [await find_volume(session, name, args) for name in args.volumes]
+    for unit in units:
+        try:
+            await send_pair_control(session, unit.lun, PairControlOut(PairOut.ACTIVATE), b"", args.timeout_seconds)
+        except PairRefused as refused:
+            if refused.refusal is Refusal.NOT_CONFIGURED:
+                raise UserError(f"activate {unit.volume}: not an unpaired Ceph volume") from None
+            raise UserError(f"activate {unit.volume}: {refused}{general_hint(refused.refusal)}") from None
+    lines = (f"volume {unit.volume}: this gateway is now active" for unit in units)
+    print_result(args, {"activated": [unit.lun for unit in units]}, "\n".join(lines))
+    return OK
+
+
+async def _dry_run_activate(session: IscsiSession, args: argparse.Namespace) -> int:
+    return print_plan(args, Plan(tuple(f"make this array the active gateway of {name}" for name in args.volumes)))
+
+
+COMMANDS = [
+    array_command(
+        VOLUME_ADD,
+        "add a volume at this site or at both, and print its LUN, WWID and URLs",
+        lambda result: _format_volume(result, "added", "exists"),
+        _add_arguments,
+        _build_add_request,
+        _get_exit_status,
+        epilog=_ADD_EPILOG,
+        replaced_options=_REPLACED_OPTIONS,
+    ),
+    array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
+    array_command(
+        VOLUME_SET,
+        "start or stop replicating a volume, or change its mode, group or fence level",
+        lambda result: _format_volume(result, "changed", "is unchanged"),
+        _add_set_arguments,
+        exit_status=_get_exit_status,
+        epilog=_SET_EPILOG,
+        replaced_options=_REPLACED_OPTIONS | {"--size": "pairvol volume grow"},
+    ),
+    array_command(
+        VOLUME_GROW,
+        "enlarge a volume while hosts use it, at both sites",
+        _format_grown,
+        _add_grow_arguments,
+        epilog=_GROW_EPILOG,
+    ),
+    array_command(
+        VOLUME_REPLACE,
+        "move one site's replica to a new disk, or replace a failed disk",
+        _format_replaced,
+        _add_replace_arguments,
+        _build_replace_request,
+        epilog=_REPLACE_EPILOG,
+    ),
+    VERIFY,
+    array_command(
+        VOLUME_ACCEPT,
+        "serve an offline volume from a different disk, or without its snapshots",
+        _format_accepted,
+        _add_accept_arguments,
+        exit_status=lambda result: _NOT_IN_SERVICE if result.problem else OK,
+        sites=SiteRule.CHOSEN,
+    ),
+    ClientCommand(
+        "volume activate",
+        "make this array the active gateway of Ceph volumes, without stopping host I/O",
+        _run_activate,
+        _add_activate_arguments,
+        dry_run=_dry_run_activate,
+        sites=SiteRule.CHOSEN,
+    ),
+    array_command(VOLUME_REMOVE, "remove a volume, at both sites", _format_removed, _add_remove_arguments),
+]

@@ -1,0 +1,129 @@
+"""Output of ``pairvol health`` and ``pairvol status``. [IO]"""
+
+from collections import Counter
+from collections.abc import Sequence
+from datetime import date, datetime
+
+from storage_model.health.facts import Service
+from storage_model.health.report import Finding, Health, Kind, Level, SiteSummary, VolumeSummary
+from storage_model.options.sizes import format_bytes
+from target.cli.array_view import format_table
+
+MAX_LINES_PER_KIND = 5
+MAX_COMMANDS_PER_CONDITION = 3
+_SUBJECT_WIDTH = 8
+_MAX_SUBJECT_WIDTH = 24
+
+
+def format_health(health: Health) -> list[str]:
+    """Return the headline, one line for each finding, the suggested commands, and the space of the snapshots."""
+    lines = format_findings(health)
+    if space := ", ".join(
+        f"{_format_snapshot_space(site)} at {site.name}"
+        for site in health.sites
+        if any(each.used_bytes for each in site.snapshots)
+    ):
+        lines.append(f"Snapshots use {space}")
+    return [health.format_headline(_format_time(health.since)), *(f"  {line}" for line in lines)]
+
+
+def _format_snapshot_space(site: SiteSummary) -> str:
+    return format_bytes(sum(each.used_bytes for each in site.snapshots))
+
+
+def format_findings(health: Health) -> list[str]:
+    """Return one line for each finding, followed by the suggested commands. Long lists are cut short."""
+    counts, rows = Counter[Kind](), []
+    for finding in sorted(health.findings, key=lambda each: bool(each.volumes)):  # the causes, then their effects
+        counts[finding.kind] += 1
+        if counts[finding.kind] <= MAX_LINES_PER_KIND:
+            rows.append((finding.subject, finding.describe(_format_time(finding.since))))
+    if hidden := len(health.findings) - len(rows):
+        rows.append(("", f"and {hidden} more of these kinds; see pairvol health --json"))
+    return [*_align(rows), *_format_fixes(health.findings)]
+
+
+def _align(rows: Sequence[tuple[str, str]]) -> list[str]:
+    width = max([_SUBJECT_WIDTH, *(len(subject) for subject, _ in rows if len(subject) <= _MAX_SUBJECT_WIDTH)])
+    return [f"{subject:<{width}}  {text}" for subject, text in rows]
+
+
+def _format_fixes(findings: Sequence[Finding]) -> list[str]:
+    """Return the suggested commands. While one can restore service, replacing a site or the witness is left out."""
+    if any(finding.level is Level.NO_SERVICE and finding.fixes for finding in findings):
+        findings = [finding for finding in findings if finding.kind not in (Kind.LINK_DOWN, Kind.WITNESS_UNUSABLE)]
+    commands: dict[str, dict[str, None]] = {}
+    for fix in (fix for finding in findings for fix in finding.fixes):
+        commands.setdefault(fix.condition, {})[fix.command] = None
+    lines = []
+    for condition, all_commands in commands.items():
+        lines += [f"{condition}: {command}" for command in list(all_commands)[:MAX_COMMANDS_PER_CONDITION]]
+        if len(all_commands) > MAX_COMMANDS_PER_CONDITION:
+            lines[-1] += f" (and {len(all_commands) - MAX_COMMANDS_PER_CONDITION} more; see pairvol health --json)"
+    return lines
+
+
+def _format_time(seconds: float | None) -> str:
+    """Format a Unix time in the local time zone, with its date unless that is today. Return "" for None."""
+    if seconds is None:
+        return ""
+    time = datetime.fromtimestamp(seconds)
+    return f"{time:%H:%M:%S}" if time.date() == date.today() else f"{time:%Y-%m-%d %H:%M:%S}"
+
+
+def format_status(health: Health) -> list[str]:
+    """Return the sites, the witness, a table of the volumes, and the health."""
+    rows = [(site.name, _describe_site(site, is_local=site is health.sites[0])) for site in health.sites]
+    if witness := _describe_witness(health.sites):
+        rows.append(("witness", witness))
+    table = [*_format_volumes(health), ""] if health.volumes else []
+    return [*_align(rows), "", *table, *format_health(health)]
+
+
+def _describe_site(site: SiteSummary, *, is_local: bool) -> str:
+    if not site.is_reachable:
+        return "not connected"
+    free = [format_bytes(each.free_bytes) for each in site.file_systems]
+    return ("this site" if is_local else "connected") + (f", {' + '.join(free)} free" if free else "")
+
+
+def _describe_witness(sites: Sequence[SiteSummary]) -> str:
+    """Return the witness's addresses and the sites that can use it, or "" if it is neither configured nor needed."""
+    witness = sites[0].witness
+    if witness is None or not (witness.endpoints or witness.is_needed):
+        return ""
+    addresses = ", ".join(endpoint.url.partition("://")[2] for endpoint in witness.endpoints)
+    users = " and ".join(site.name for site in sites if site.witness is not None and site.witness.is_usable)
+    state = (
+        f"usable from {users}" if users else "not usable" if witness.is_needed else "unused without stretched volumes"
+    )
+    return f"{addresses}, {state}" if addresses else state
+
+
+def _format_volumes(health: Health) -> list[str]:
+    """Return the table of volumes. The columns PAIR and GROUP are left out if they would repeat the volumes' names."""
+    volumes = health.volumes
+    has_pair_names = any(each.pair not in ("", each.name) for each in volumes)
+    has_groups = any(each.group not in ("", each.pair) for each in volumes)
+    columns = {
+        "VOLUME": [each.name for each in volumes],
+        "LUN": [str(each.lun) for each in volumes],
+        "SIZE": [format_bytes(each.size_bytes) for each in volumes],
+        "KIND": [each.kind for each in volumes],
+        "PAIR": [each.pair or "-" for each in volumes if has_pair_names],
+        "GROUP": [each.group or "-" for each in volumes if has_groups],
+        "SERVED AT": [_describe_service(each, health.sites) for each in volumes],
+        "STATE": [each.state for each in volumes],
+    }
+    columns = {title: cells for title, cells in columns.items() if cells}
+    return format_table([list(columns), *zip(*columns.values(), strict=True)])
+
+
+def _describe_service(volume: VolumeSummary, sites: Sequence[SiteSummary]) -> str:
+    services = list(zip(sites, volume.service, strict=False))
+    served = [
+        site.name + (" (read-only)" if service is Service.READ_ONLY else "")
+        for site, service in services
+        if service in (Service.READ_WRITE, Service.READ_ONLY)
+    ]
+    return ", ".join(served) or ("not here" if Service.UNKNOWN in volume.service else "no site")

@@ -1,0 +1,145 @@
+"""The steps that ``pairvol pair`` and ``pairvol cci`` share: plans, takeovers, and waiting for a copy. [IO]"""
+
+import argparse
+import asyncio
+import re
+import sys
+from collections.abc import Callable, Sequence
+from datetime import datetime
+
+from initiator_shim.initiator.command_executor import CommandExecutor
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_control.display import PairUnit
+from initiator_shim.pair_control.exit_codes import EX_VOLCUR, OK
+from initiator_shim.pair_control.operations import Reporter, find_pairs, select_changed, take_over
+from initiator_shim.pair_control.pair_plans import plan_change, plan_promotion
+from initiator_shim.pair_control.progress import CopyProgress
+from initiator_shim.pair_control.takeover import TakeoverResult, plan_takeover
+from storage_model.errors import UserError
+from storage_model.health.report import list_names
+from storage_model.management.plan import Plan
+from storage_model.nexus import ITNexus
+from storage_model.protocol.pair_cdb import PairControlOut
+from storage_model.protocol.pair_status import ImageState, PairStatus
+from target.cli.live_output import LiveOutput
+from target.cli.selection import POLL_SECONDS, fetch_usage, refresh_status
+
+_PROGRESS_SECONDS = 1.0
+
+
+async def plan_changes(
+    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
+) -> Plan:
+    """Return the effects of a create, split, resync or delete."""
+    changed = select_changed(units, command)
+    usage = await fetch_usage(session, changed, args)
+    return sum((plan_change(command, unit.status, usage) for unit in changed), Plan())
+
+
+async def follow_progress(
+    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, is_busy: Callable[[list[PairUnit]], bool]
+) -> list[PairUnit]:
+    """Show the progress of the pairs on standard error until they are no longer busy, and return their status."""
+    progress, output, clock = CopyProgress(), LiveOutput(sys.stderr), asyncio.get_running_loop().time
+    due = clock() + _PROGRESS_SECONDS
+    while is_busy(units := await refresh_status(session, units, args)):
+        if clock() >= due:
+            output.show(progress.format_lines(units, clock()))
+            due = clock() + _PROGRESS_SECONDS
+        await asyncio.sleep(POLL_SECONDS)
+    output.show(())
+    return units
+
+
+def add_owner(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--owner",
+        metavar="IQN[,i,0xISID[,t,0xTAG]]",
+        help="with --force, for a quorum disk: the initiator that becomes the owner; if it has several sessions, add"
+        " the session's ISID and its portal group tag on this array (default 0x1); ignored for an active/active one",
+    )
+
+
+def parse_owner(text: str | None) -> ITNexus | None:
+    if text is None:
+        return None
+    match = re.fullmatch(r"([^,]+)(?:,i,0x([0-9a-fA-F]{12})(?:,t,0x([0-9a-fA-F]{1,4}))?)?", text)
+    if match is None:
+        raise UserError(
+            f"--owner {text}: expected IQN, IQN,i,0xISID or IQN,i,0xISID,t,0xTAG, with 12 hexadecimal digits for ISID"
+            " and up to 4 for the portal group TAG"
+        )
+    tag = int(match[3] or "1", 16)
+    if not tag:
+        raise UserError(f"--owner {text}: the portal group tag must be 1 or greater")
+    return ITNexus(match[1], bytes.fromhex(match[2] or "00" * 6), tag)
+
+
+async def plan_takeovers(
+    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, *, is_forced: bool
+) -> Plan:
+    """Return the effects of making this site the primary. Raises TakeoverImpossible."""
+    usage, plan = await fetch_usage(session, units, args), Plan()
+    for status in (unit.status for unit in units):
+        method = plan_takeover(status, force=is_forced).method
+        plan += plan_promotion(method, status, usage, is_incomplete=args.incomplete)
+    return plan
+
+
+async def take_over_and_restore(
+    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter
+) -> dict[str, int]:
+    """Make this site the primary, wait for any restore that this starts, and return CCI's result for each pair."""
+    timeout, owner = args.timeout_seconds, parse_owner(args.owner)
+    results = await take_over(
+        session, units, timeout, report, force=args.force, incomplete=args.incomplete, owner=owner
+    )
+    if args.incomplete or max(results.values()) > TakeoverResult.PVOL_PSUE:
+        return results
+    exit_code = await wait_for_restore(session, units, timeout, report)
+    return {name: exit_code or result for name, result in results.items()}
+
+
+async def wait_for_restore(
+    executor: CommandExecutor, before: Sequence[PairUnit], timeout: float, report: Reporter
+) -> int:
+    """Show the progress of the restore that a takeover has started, until it ends. Return OK or the exit status.
+
+    ``before`` has the status of the selected pairs before the takeover. Their whole groups may be restored.
+    """
+    images = [image for unit in before if (image := unit.status.image) and image.state.is_restore_due]
+    if not images:
+        return OK
+    selected = {unit.status.pair_name for unit in before}
+    groups, shown = {unit.status.group_name for unit in before}, ""
+    while True:
+        pairs = [
+            unit.status for unit in await find_pairs(executor, timeout, groups) if unit.status.group_name in groups
+        ]
+        running = [each.image for each in pairs if each.image and each.image.state is ImageState.RESTORING]
+        if not running:
+            break
+        done, total = sum(each.restored_bytes for each in running), sum(each.restore_bytes for each in running)
+        line = f"restoring the resync image: {100 * done // total} %" if total else "checking the resync image"
+        if line != shown:
+            report.note(list_names(sorted(selected)), line)
+            shown = line
+        await asyncio.sleep(POLL_SECONDS)
+    if failed := list(filter(_has_failed, pairs)):
+        problem = failed[0].image.problem if failed[0].image else ""
+        names = list_names([each.pair_name for each in failed])
+        return report.fail(names, EX_VOLCUR, f"cannot restore the resync image: {problem}; see pairvol health")
+    if any(each.image and each.image.state is ImageState.RESTORABLE for each in pairs if each.pair_name in selected):
+        return OK  # no forced takeover was needed
+    taken_at = datetime.fromtimestamp(images[0].created_at).isoformat(" ")
+    report.note(
+        list_names(sorted(selected)),
+        f"restored the data from before the resync of {taken_at}; the WWIDs are new, so rescan the hosts"
+        " (see recovery.md#site-loss-during-a-resync)",
+    )
+    return OK
+
+
+def _has_failed(status: PairStatus) -> bool:
+    """Return True for a pair whose takeover has committed, but whose restore has failed."""
+    return status.image is not None and status.image.state.has_restore_failed

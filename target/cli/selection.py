@@ -1,0 +1,173 @@
+"""The selection of pairs on the command line, and the options and queries that commands on pairs share. [IO]"""
+
+import argparse
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from initiator_shim.initiator.logical_units import report_luns
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
+from initiator_shim.pair_control.display import PairUnit, as_json, select_by_name, select_group
+from initiator_shim.pair_control.operations import find_pairs
+from storage_model.errors import UserError, did_you_mean
+from storage_model.health.evaluate import select_volumes
+from storage_model.health.report import Health
+from storage_model.management.command import Request
+from storage_model.management.configuration import HEALTH
+from storage_model.management.pair import PAIR_USAGE, PairUsage, UsageRequest
+from storage_model.pair.states import PairState
+from storage_model.protocol.array_report import ArrayReport, UnitReport
+from storage_model.protocol.pair_status import StatusFlag
+from target.cli.client import Runner, call_array
+from target.cli.connection import AnonymousSession
+
+POLL_SECONDS = 0.2
+
+
+def add_name(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
+    """Add NAME, which selects the pairs of a volume or a group."""
+    text = "name of a volume or a group" + (" (default: all)" if is_optional else "")
+    parser.add_argument("name", nargs="?" if is_optional else None, metavar="NAME", help=text)
+    parser.add_argument("--single", action="store_true", help="only the volume NAME, if its group has the same name")
+    parser.set_defaults(group=None, pair=None)
+
+
+def add_cci_selection(parser: argparse.ArgumentParser) -> None:
+    """Add NAME, and CCI's options that select pairs and the array."""
+    parser.set_defaults(single=False)
+    parser.add_argument("--instance", default="", metavar="N", help="use $PAIRVOL_ARRAY_N as --array (also as -IH0)")
+    parser.add_argument("name", nargs="?", metavar="NAME", help="name of a pair or a consistency group")
+    parser.add_argument("-g", dest="group", metavar="GROUP", help="select the pairs of this consistency group")
+    parser.add_argument("-d", dest="pair", metavar="PAIR", help="select this pair (with -g: within that group)")
+
+
+def add_json(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+
+
+def add_peer(parser: argparse.ArgumentParser, text: str) -> None:
+    parser.add_argument("--peer", metavar="iscsi://HOST:PORT[/IQN]", help=text)
+
+
+def selected_name(args: argparse.Namespace) -> str:
+    """Return the selected pair or group name, for messages.
+
+    Raises UserError unless the command line has one of these: NAME, -g GROUP, -d PAIR, or both -g and -d.
+    """
+    names = [name for name in (args.name, args.group, args.pair) if name is not None]
+    if len(names) == 2 and args.name is None:
+        return f"{args.group} -d {args.pair}"
+    if len(names) != 1:
+        raise UserError(f"{args.verb}: select the pairs with either NAME, or -g GROUP and/or -d PAIR")
+    return str(names[0])
+
+
+def has_selection(args: argparse.Namespace) -> bool:
+    return (args.name, args.group, args.pair) != (None, None, None)
+
+
+def check_optional_selection(args: argparse.Namespace) -> None:
+    """Raise UserError if the command line selects pairs, but in more than one way."""
+    if has_selection(args):
+        selected_name(args)
+
+
+def _select_units(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    selected_name(args)
+    if args.name is None:
+        return select_group(units, args.group, args.pair)
+    return select_by_name(units, args.name, is_single=args.single)
+
+
+async def find_selected(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
+    """Return the pairs that the command line selects."""
+    names = [name for name in (args.name, args.group, args.pair) if name is not None]
+    units = await find_pairs(session, args.timeout_seconds, names)
+    try:
+        return _select_units(units, args)
+    except UserError:  # NAME may be a volume whose pair has another name; otherwise the message lists all pairs
+        units = await find_pairs(session, args.timeout_seconds)
+    try:
+        return _select_units(units, args)
+    except UserError:
+        if args.name in (unit.volume for unit in (await fetch_report(session, args)).units):
+            fix = f"to replicate it, run pairvol volume set {args.name} --active-active or --active-passive"
+            raise UserError(f"volume {args.name} is local", fix=fix) from None
+        raise
+
+
+async def find_shown(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
+    """Return the pairs that the command line selects, or all pairs if it selects none."""
+    return await (find_selected(session, args) if has_selection(args) else find_pairs(session, args.timeout_seconds))
+
+
+async def fetch_report(session: IscsiSession, args: argparse.Namespace) -> ArrayReport:
+    """Return the volumes and the sessions that the access rules let this initiator see."""
+    lun = min(await report_luns(session, args.timeout_seconds), default=0)
+    return await report_array(session, lun, args.timeout_seconds)
+
+
+async def find_volume(session: IscsiSession, name: str, args: argparse.Namespace) -> UnitReport:
+    """Return the volume that has this name, or else this LUN. Raises UserError."""
+    units = (await fetch_report(session, args)).units
+    by_name = {str(unit.lun): unit for unit in units} | {unit.volume: unit for unit in units}
+    if name not in by_name:
+        raise UserError(f"there is no volume {name}{did_you_mean(name, by_name)}", fix="see pairvol status")
+    return by_name[name]
+
+
+async def refresh_status(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+    refreshed = []
+    for unit in units:
+        status = await report_pair_status(session, unit.lun, args.timeout_seconds)
+        refreshed.append(replace(unit, status=replace(status, is_name_shared=unit.status.is_name_shared)))
+    return refreshed
+
+
+async def fetch_usage(session: IscsiSession, units: Sequence[PairUnit], args: argparse.Namespace) -> PairUsage:
+    """Return the hosts and the unreplicated writes of the pairs. An array without management commands reports none."""
+    request, timeout = UsageRequest(tuple(unit.status.pair_name for unit in units)), args.timeout_seconds
+    with suppress(UserError):
+        return await call_array(session, PAIR_USAGE, request, timeout)
+    if isinstance(session, AnonymousSession):  # the change would use the admin socket too
+        await session.try_admin_socket(timeout)
+        with suppress(UserError):
+            return await call_array(session, PAIR_USAGE, request, timeout)
+    return PairUsage({}, {})
+
+
+async def fetch_problems(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> tuple[str, ...]:
+    """Return the array's problems if they can explain a failure: a pair is disconnected, unpaired or stretched."""
+    for unit in units:
+        status = unit.status
+        if StatusFlag.LINK_UP not in status.flags or status.state is PairState.SMPL or status.is_stretched:
+            with suppress(PairRefused):
+                return (await report_array(session, unit.lun, args.timeout_seconds)).problems
+    return ()
+
+
+async def fetch_health(session: IscsiSession, args: argparse.Namespace) -> Health:
+    """Return the health that the array reports, limited to the selected pairs if the command line selects any."""
+    if luns := await report_luns(session, args.timeout_seconds):
+        health = (await report_array(session, min(luns), args.timeout_seconds)).health
+    else:
+        health = await call_array(session, HEALTH, Request(), args.timeout_seconds)
+    if not has_selection(args):
+        return health
+    if any(each.name == args.name and not each.pair for each in health.volumes):
+        return select_volumes(health, [args.name])
+    return select_volumes(health, (unit.status.volume_name for unit in await find_selected(session, args)))
+
+
+def listing_pairs(run: Runner) -> Runner:
+    """Extend ``run`` so that --json prints the selected pairs as they are after the command, even if it has failed."""
+
+    async def run_and_list(session: IscsiSession, args: argparse.Namespace) -> int:
+        exit_code = await run(session, args)
+        if args.json:
+            print(json.dumps([as_json(unit) for unit in await find_selected(session, args)], indent=2))
+        return exit_code
+
+    return run_and_list

@@ -1,0 +1,84 @@
+"""The commands of ``pairvol``, in the order of ``--help``. A new one is a row in the module of its first word. [IO]"""
+
+from importlib import import_module
+
+from target.cli.command import Command
+
+_MODULES = {
+    "serve": "serve",
+    "shim": "shim",
+    "run": "run",
+    "init": "setup",
+    "join": "setup",
+    "health": "status",
+    "status": "status",
+    "events": "events",
+    "volume": "volume",
+    "host": "host",
+    "snapshot": "snapshot",
+    "pair": "pair",
+    "site": "site",
+    "witness": "witness",
+    "config": "config",
+    "fault": "fault",
+    "job": "job",
+    "cci": "cci.table",
+}
+"""The module in ``target.cli.commands`` whose ``COMMANDS`` has the rows that start with each word."""
+WORDS = tuple(_MODULES)
+
+NOUNS = {
+    "volume": "add, change and remove volumes",
+    "host": "give hosts access to volumes",
+    "snapshot": "take, export and restore snapshots",
+    "pair": "suspend and resume replication, swap roles, and take over",
+    "site": "change, replace and remove sites, and renew their credentials",
+    "witness": "run the witness, or change the one that the sites use",
+    "config": "show, check and reload the configuration",
+    "job": "list and cancel running commands",
+    "cci": "control pairs with the commands, tables and exit statuses of Hitachi's CCI",
+}
+"""The help text of the first word of each two-word command."""
+
+CCI_NAMES = tuple("paircreate pairsplit pairresync pairdisplay pairvolchk paircurchk pairevtwait horctakeover".split())
+"""The commands of ``pairvol cci``, each of which also works as the name of a symbolic link to ``pairvol``."""
+
+REPLACEMENTS = {
+    "array": "status -v",
+    "watch": "status --watch",
+    "create": "volume add",
+    "delete": "volume set NAME --local",
+    "rate": "pair throttle",
+    "failover": "pair takeover",
+    "start": "serve",
+    "version": "--version",
+    "link": "site set, site rekey or site reconnect",
+    "portal": "site set --portal",
+    "grant": "site list --credentials, site rekey or site revoke",
+    "volume replace": "volume move",
+    "volume create": "volume add",
+    "volume delete": "volume remove",
+    "volume resize": "volume grow",
+    "host create": "host add",
+    "host delete": "host remove",
+    "snapshot add": "snapshot create",
+    "snapshot remove": "snapshot delete",
+    "pair create": "volume set NAME --active-active or --active-passive",
+    "pair delete": "volume set NAME --local",
+    "pair list": "status",
+    "pair status": "status",
+    "site add": "site token, and then pairvol join on the new machine",
+    **{name: f"cci {name}" for name in CCI_NAMES},
+    **{name: f"cci pair{name}" for name in ("display", "volchk", "curchk", "evtwait")},
+}
+"""The command to suggest for a former command, or for one that other software has."""
+
+
+def load_commands(*words: str) -> list[Command]:
+    """Import and return the commands that start with one of ``words``, or else all commands."""
+    return [
+        command
+        for word in words or WORDS
+        for command in import_module(f"target.cli.commands.{_MODULES[word]}").COMMANDS
+        if command.name.split()[0] == word
+    ]

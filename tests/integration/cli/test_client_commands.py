@@ -1,0 +1,359 @@
+"""The ``pairvol`` command against two arrays."""
+
+import asyncio
+import json
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import ROOT, free_port
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairOption, PairOut
+from storage_model.protocol.pair_status import StatusFlag
+from tests.support.array_process import running_array
+from tests.support.cli import cli
+from tests.support.pair_of_arrays import pair_of_arrays
+
+
+async def changed(port: int, *arguments: str) -> str:
+    """Run a pairvol command that must succeed, and return its output without the timing-dependent COPY or PAIR."""
+    status, output, error = await cli(port, *arguments)
+    assert (status, error) == (0, "")
+    return re.sub(r" (COPY|PAIR)\b", "", output)
+
+
+async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
+        a, b = arrays.a.port, arrays.b.port
+        assert (await changed(a, "create", "data0", "--wait")).startswith("data0: P-VOL\n")
+        assert await cli(b, "wait", "data0", "PAIR") == (0, "", "")
+        status, output, _ = await cli(a, "status", "--peer", f"iscsi://127.0.0.1:{b}")
+        assert status == 0
+        assert [line.split()[-5] for line in output.splitlines()[1:3]] == ["NEVER", "NEVER"]
+        status, _, error = await cli(a, "resync", "data0")
+        assert (status, error) == (228, "pairvol: resync data0: 228 invalid state: the pair is mirroring (PAIR)\n")
+        assert await changed(a, "split", "data0", "-rw") == "data0: P-VOL PSUS\n"
+        assert await cli(a, "wait", "data0", "PAIR", "--timeout", "0.3") == (
+            3, "", "pairvol: wait data0: PAIR not reached within 0.3 s; current state: PSUS\n",
+        )  # fmt: skip
+        _, output, _ = await cli(b, "status", "--json", "data0")
+        (pair,) = json.loads(output)
+        assert (pair["role"], pair["state"], pair["s_vol_writable"]) == ("S-VOL", "PSUS", True)
+        assert await changed(b, "resync", "data0", "--swap") == "data0: P-VOL\n"
+        await arrays.b.until(0, PairState.PAIR)
+        _, output, _ = await cli(b, "status", "--json")
+        assert [(pair["pair"], pair["role"]) for pair in json.loads(output)] == [("data0", "P-VOL"), ("data1", "SMPL")]
+        assert await changed(a, "delete", "data0") == "data0: not paired\n"
+        status, output, _ = await cli(b, "wait", "data0", "SMPL", "--json")
+        assert (status, [pair["state"] for pair in json.loads(output)]) == (0, ["SMPL"])
+        status, _, error = await cli(b, "wait", "data0", "PAIR")
+        assert (status, error) == (3, "pairvol: wait data0: data0 is not paired; run pairvol cci paircreate data0\n")
+
+
+@pytest.mark.slow
+async def test_cci_command_names_options_and_exit_statuses(tmp_path: Path) -> None:
+    pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
+    async with pair_of_arrays(tmp_path, *pairs) as arrays:
+        a, b = arrays.a.port, arrays.b.port
+        assert (await cli(a, "pairvolchk", "-g", "g", "-ss"))[0] == 11
+        assert await changed(a, "paircreate", "-g", "g", "-vl", "-f", "never") == "data0: P-VOL\ndata1: P-VOL\n"
+        assert await cli(a, "pairevtwait", "-g", "g", "-s", "PAIR", "-t", "20") == (0, "", "")
+        await arrays.b.until(0, PairState.PAIR)
+        await arrays.b.until(1, PairState.PAIR)
+        assert [(await cli(port, "pairvolchk", "-g", "g"))[0] for port in (a, b)] == [2, 3]
+        status, output, _ = await cli(b, "volchk", "-d", "data0", "-ss")
+        assert (status, output) == (33, "pairvolchk : data0 : Volstat is S-VOL.[status = PAIR fence = NEVER]\n")
+        assert [(await cli(port, "paircurchk", "-g", "g", "-IH0"))[0] for port in (a, b)] == [225, 0]
+        _, output, _ = await cli(a, "pairdisplay", "-g", "g", "-fcx", "-CLI", "-l")
+        assert [line.split()[8:12] for line in output.splitlines()[1:]] == 2 * [["P-VOL", "PAIR", "NEVER", "100"]]
+        status, _, error = await cli(a, "evtwait", "-g", "g", "-s", "PSUS", "-t", "0.2")
+        assert (status, error) == (
+            233,
+            "pairvol: evtwait g: PSUS not reached within 0.2 s; current state: PAIR, PAIR\n",
+        )
+        assert (await cli(a, "volchk", "nope"))[0] == 242
+        assert (await cli(a, "volchk", "other"))[0] == 1
+        status, output, _ = await cli(a, "watch", "-g", "g")
+        assert (status, [line.split()[:3] for line in output.splitlines()]) == (
+            0, [["data0", "P-VOL", "PAIR"], ["data1", "P-VOL", "PAIR"]],
+        )  # fmt: skip
+        # One pair of the group is in the wrong state, so no pair is changed.
+        assert (await cli(a, "pairsplit", "data1", "-rw"))[0] == 0
+        status, _, error = await cli(a, "resync", "-g", "g", "-swaps")
+        assert (status, error.split(":")[1]) == (228, " resync data1")
+        assert (await cli(a, "volchk", "-g", "g", "-ss"))[0] == 26
+        swapped = await changed(a, "pairresync", "data1", "-swapp", "--peer", f"iscsi://127.0.0.1:{b}")
+        assert swapped == "data1: P-VOL\n"
+        assert (await cli(b, "volchk", "data1"))[0] == 2
+        status, _, error = await cli(a, "pairsplit", "-g", "g", "-S")
+        assert (status, "P-VOLs on both arrays" in error) == (228, True)
+        assert (await cli(a, "pairsplit", "-d", "data1", "-S"))[0] == 0
+        status, _, error = await cli(a, "paircreate", "-g", "g", "-vl")
+        assert (status, error) == (
+            228,
+            "pairvol: create data0: 228 invalid state: the volume is already paired;"
+            " no pair of the group was changed\n",
+        )
+        assert (await cli(a, "pairsplit", "-g", "g", "-S"))[0] == 0
+        assert (await cli(a, "volchk", "-g", "g", "-ss"))[0] == 11
+
+
+@pytest.mark.slow
+async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0", group="g"), PairSpec("data1", group="g")) as arrays:
+        a, b = arrays.a.port, arrays.b.port
+        await arrays.create(0)
+        status, _, error = await cli(a, "verify", "-g", "g")
+        assert (status, error.split(": ", 2)[1:]) == (
+            228, ["verify data1", "228 invalid state: not a P-VOL in PAIR; no verify was started for the group\n"],
+        )  # fmt: skip
+        assert await cli(a, "verify", "data0", "--wait") == (0, "data0: 4.0 MiB compared, equal\n", "")
+        with (arrays.b.state / "data0.vol").open("r+b") as file:  # silent corruption, bypassing the array
+            file.seek(1 << 20)
+            file.write(b"rot")
+        status, output, _ = await cli(a, "verify", "data0", "--wait")
+        assert (status, output.split("; to repair")[0]) == (
+            225, "data0: 4.0 MiB compared, 64.0 KiB in regions that differ",
+        )  # fmt: skip
+        _, output, _ = await cli(a, "display", "data0", "--json")
+        (pair,) = json.loads(output)
+        assert (pair["differing_bytes"], pair["copy_rate"], pair["seconds_left"]) == (64 << 10, None, None)
+        assert pair["verify"] == {
+            "state": "ended", "compared_bytes": 4 << 20, "differing_bytes": 64 << 10, "busy_bytes": 0,
+        }  # fmt: skip
+        status, _, error = await cli(b, "verify", "data0")
+        assert (status, error) == (
+            228,
+            "pairvol: verify data0: 228 invalid state: the local volume is the S-VOL;"
+            " run this on the P-VOL's array, 30095\n",
+        )
+        assert [(await cli(a, verb, "data0"))[0] for verb in ("split", "resync")] == [0, 0]
+        await arrays.a.until(0, PairState.PAIR)
+        assert arrays.equal()
+        assert (await cli(a, "verify", "data0", "--wait"))[0] == 0
+
+
+@pytest.mark.slow
+async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path) -> None:
+    slow = PairSpec("data0", size="16MiB", copy_rate="64KiB")
+    async with pair_of_arrays(tmp_path, slow) as arrays:
+        a, b = arrays.a.port, arrays.b.port
+        for lba in range(0, 32768, 128):
+            await arrays.a.write(0, lba, b"data" * 128)
+        await arrays.a.control(0, PairOut.CREATE)
+
+        async def moving() -> bool:
+            return (await arrays.a.status(0)).bytes_per_second > 0
+
+        await wait_until(moving, within=15, what="a copy with a speed")
+        _, output, _ = await cli(a, "display", "-v", "data0")
+        assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy, " in output and " s remaining\n" in output
+        assert await cli(a, "rate", "data0", "unlimited") == (0, "", "")
+        await arrays.a.until(0, PairState.PAIR)  # this would take four minutes at the old rate
+        assert await cli(b, "rate", "data0", "2MiB") == (
+            0, "", "pairvol: rate data0: no effect until a swap; set the rate on the P-VOL's array\n",
+        )  # fmt: skip
+        assert (await arrays.b.status(0)).copy_rate == 2 << 20
+        assert await cli(a, "rate", "data0", "4MiB") == (0, "", "")
+        assert (await cli(a, "verify", "data0"))[0] == 0
+        status, output, _ = await cli(a, "watch", "data0", "--interval", "0.2")
+        assert status == 0 and "verify running: " in output.splitlines()[0] and "verify" not in output.splitlines()[-1]
+        arrays.a.config.write_text(arrays.a.config.read_text().replace('"64KiB"', '"1MiB"'))
+        os.kill(arrays.a.process.pid, signal.SIGHUP)
+
+        async def reread() -> bool:
+            return (await arrays.a.status(0)).copy_rate == 1 << 20
+
+        await wait_until(reread, within=10, what="the copy_rate of the configuration")
+
+
+@pytest.mark.slow
+async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
+        a, b = arrays.a.port, arrays.b.port
+        await arrays.create()
+        assert (await cli(a, "takeover", "data0"))[0] == 0
+        assert (await cli(b, "horctakeover", "data0"))[0] == 1
+        await arrays.a.until(0, PairState.PAIR)
+        assert (await cli(b, "volchk", "data0", "-ss"))[0] == 23
+        await arrays.cut()
+        await arrays.a.until(0, PairState.PSUE)
+        status, _, error = await cli(a, "takeover", "data0")
+        assert (status, "takeover --force" in error) == (225, True)
+        status, output, _ = await cli(a, "takeover", "data0", "--force", "--yes-i-know", "data0", "--json")
+        (pair,) = json.loads(output)
+        assert (status, pair["exit_status"], pair["role"], pair["peer_superseded"]) == (2, 2, "P-VOL", True)
+        assert (await arrays.a.write(0, 100, b"a" * 512)).status == 0
+        assert (await arrays.b.write(0, 900, b"b" * 512)).status == 0
+        await arrays.restore_link()
+
+        async def superseded() -> bool:
+            return bool((await arrays.b.status(0)).flags & StatusFlag.SUPERSEDED)
+
+        await wait_until(superseded, what="array B to be superseded")
+        _, output, _ = await cli(b, "display", "data0")
+        assert "SPLIT BRAIN" in output and "keep the data of array 30095: pairvol pair resync data0 --good p" in output
+        status, _, error = await cli(b, "takeover", "data0")
+        assert (status, "specify the resync source" in error) == (225, True)
+        assert "a new WWID can make the hosts at both sites rescan" in output
+        assert "data0 gets a new WWID" in (await cli(b, "resync", "data0", "--good", "p", "--dry-run")).output
+        assert (await cli(a, "resync", "data0", "--good", "p"))[0] == 0
+        await arrays.b.until(0, PairState.PAIR)
+        assert arrays.b.file("data0")[100 * 512 : 101 * 512] == b"a" * 512
+        assert arrays.b.file("data0")[900 * 512 : 901 * 512] == bytes(512)
+
+
+@pytest.mark.slow
+async def test_group_is_changed_and_taken_over_atomically(tmp_path: Path) -> None:
+    pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
+    async with pair_of_arrays(tmp_path, *pairs) as arrays:
+        a, b = arrays.a.port, arrays.b.port
+        assert (await cli(a, "create", "-g", "g"))[0] == 0
+        for lun in (0, 1):
+            await arrays.b.until(lun, PairState.PAIR)
+        assert (await cli(b, "takeover", "-g", "g"))[0] == 1
+        assert arrays.a.log.count("group g: committed atomically: data0, data1") == 2, (
+            "created; out of PAIR, without a split"
+        )
+        for lun in (0, 1):
+            assert (await arrays.b.until(lun, PairState.PAIR)).role is PairRole.P_VOL
+        assert (await cli(a, "split", "-g", "g", "-rw"))[0] == 0
+        assert (await cli(a, "resync", "data0", "-swaps"))[0] == 0
+        assert (await cli(b, "volchk", "-g", "g"))[0] == 236
+        await arrays.a.until(0, PairState.PAIR)
+        assert await changed(b, "resync", "-g", "g") == "data0: S-VOL\ndata1: P-VOL\n", "data0 is already in PAIR"
+        await arrays.b.until(1, PairState.PAIR)
+        status, _, error = await cli(b, "split", "-g", "g")
+        assert (status, error) == (
+            228,
+            "pairvol: split g: 228 invalid state: the group has P-VOLs on both arrays: change its pairs one by one;"
+            " no pair of the group was changed\n",
+        )
+        assert (await cli(b, "takeover", "-g", "g"))[0] == 1
+        await arrays.b.until(0, PairState.PAIR)
+        await arrays.cut()
+        assert (await arrays.b.write(1, 0, b"b" * 512)).status == 0  # prevents an automatic resync
+        status, output, _ = await cli(a, "takeover", "-g", "g", "--force", "--yes-i-know", "g", "--json")
+        assert (status, [pair["exit_status"] for pair in json.loads(output)]) == (2, [2, 2])
+        assert [pair["role"] for pair in json.loads(output)] == ["P-VOL", "P-VOL"]
+        await arrays.restore_link()
+        assert (await cli(b, "volchk", "-g", "g", "-ss"))[0] == 35
+        assert (await cli(a, "resync", "-g", "g", "--good", "p"))[0] == 0
+        for lun in (0, 1):
+            await arrays.b.until(lun, PairState.PAIR)
+
+
+async def test_symlink_name_selects_the_verb_and_watch_follows_until_sigint(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
+        url = f"iscsi://127.0.0.1:{arrays.a.port}"
+        link = tmp_path / "pairvolchk"
+        link.symlink_to(ROOT / "initiator_shim/pair_control/__main__.py")
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, str(link), "-a", url, "data0", "-ss", env={**os.environ, "PYTHONPATH": str(ROOT)},
+            stdout=asyncio.subprocess.PIPE,
+        )  # fmt: skip
+        output, _ = await process.communicate()
+        assert (process.returncode, output) == (11, b"pairvolchk : data0 : Volstat is SMPL.\n")
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "target", "-a", url, "watch", "--follow", "--json",
+            "--interval", "0.1", cwd=ROOT, stdout=asyncio.subprocess.PIPE,
+        )  # fmt: skip
+        assert process.stdout is not None
+        async with asyncio.timeout(30):
+            assert json.loads(await process.stdout.readline())["state"] == "SMPL"
+            await arrays.create()
+            state = ""
+            while state != "PAIR":
+                state = json.loads(await process.stdout.readline())["state"]
+            process.send_signal(signal.SIGINT)
+            assert await process.wait() == 130
+
+
+@pytest.mark.slow
+async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
+        assert (await cli(arrays.a.port, "split", "nope"))[::2] == (
+            2, "pairvol: no pair or group nope at this array (pairs: data0)\n",
+        )  # fmt: skip
+        status, output, _ = await cli(arrays.a.port, "display")
+        assert output.splitlines()[3] == "(R) lines are inferred by array 30095; use --peer to query the peer"
+        await arrays.create()
+        await arrays.cut()
+        await arrays.a.until(0, PairState.PSUE)
+        status, output, _ = await cli(arrays.a.port, "display")
+        assert status == 0
+        assert output.splitlines()[2].split()[4:6] == ["-.S-VOL", "----"]
+        down = r"array 30096 +no answer since [-\d ]*\d\d:\d\d:\d\d; it may be down, or cut off \(.+\)"
+        assert re.fullmatch(down, output.splitlines()[4])
+        peer = f"iscsi://127.0.0.1:{arrays.b.port}"
+        _, output, _ = await cli(arrays.a.port, "status", "--peer", peer)
+        assert re.fullmatch(down, output.splitlines()[3]) and "array 30095 has the only current replica" in output
+        status, output, error = await cli(arrays.a.port, "resync", "data0")
+        assert (status, output, error.partition("pairvol: array 30096: no answer")[0]) == (
+            228, "",
+            "pairvol: resync data0: 228 invalid state: the pair is suspended by an error (PSUE): specify the resync"
+            " source; run pairvol pair resync --good p data0 (keep the data of array 30095)"
+            " or pairvol pair resync --good s data0"
+            " (keep the data of array 30096), once array 30096 is reachable: the link to it is down\n",
+        )  # fmt: skip
+        unreachable = f"iscsi://127.0.0.1:{free_port()}"
+        _, _, error = await cli(arrays.a.port, "status", "--peer", unreachable)
+        assert error == f"pairvol: cannot connect to {unreachable.removeprefix('iscsi://')}: Connection refused\n"
+        assert (await cli(arrays.a.port, "delete", "data0", "--force"))[0] == 0
+        status, _, error = await cli(arrays.a.port, "create", "data0")
+        assert status == 221
+        assert error.startswith("pairvol: create data0: 221 command rejected: ")
+
+
+async def test_create_reports_a_pair_name_mismatch_between_sites(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
+        await arrays.b.stop()
+        arrays.b.config.write_text(arrays.b.config.read_text().replace("data0", "disk0"))
+        await arrays.b.start()
+        await wait_until(lambda: "not configured at the peer" in arrays.a.log, what="the handshake")
+        status, _, error = await cli(arrays.a.port, "create", "data0")
+        assert status != 0 and "data0: the pair is configured at array 30095, but not at array 30096" in error
+        assert "disk0: the pair is configured at array 30096" in error and "the same name at both sites" in error
+        assert not re.search(f"{ADMIN_INITIATOR_NAME}.*logged in", arrays.a.log), "monitors poll with pairvol"
+
+
+async def test_denied_login_reports_the_initiator_name_that_needs_a_rule(tmp_path: Path) -> None:
+    arguments = "--portal", "127.0.0.1:0", "--volume", "1M", "--access", "initiator=iqn.2026-11.org.example:*"
+    async with running_array(tmp_path, *arguments) as array:
+        for url in ((), ("-a", array.urls[0].removesuffix("/0"))):
+            status, _, error = await cli(array.address[1], "array", *url)
+            assert status == 2 and f"the array needs an access rule for {ADMIN_INITIATOR_NAME}" in error
+
+
+@pytest.mark.slow
+async def test_losses_of_resync_and_delete_are_planned_and_need_force(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
+        a, b = arrays.a, arrays.b
+        await arrays.create()
+        await a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
+        host = await b.connect("iqn.2026-11.org.example:backup")
+        await host.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
+        assert (await b.write(0, 0, b"b" * 512)).status == 0
+        for verb, kind, loss in (
+            ("resync", "data", "the writes to data0 that only array 30096 has are discarded"),
+            ("delete", "host_disk", "host iqn.2026-11.org.example:backup loses data0"),
+        ):
+            status, _, error = await cli(a.port, verb, "data0")
+            assert status == 228 and loss in error and error.endswith("repeat it with --force\n")
+            status, output, _ = await cli(
+                b.port if verb == "delete" else a.port, verb, "data0", "--force", "--dry-run", "--json"
+            )
+            assert status == 0 and any(
+                each["kind"] == kind and loss in each["text"] for each in json.loads(output)["losses"]
+            )
+        assert (await cli(b.port, "takeover", "data0", "--dry-run")).output.startswith("would move the P-VOL")
+        assert (await cli(a.port, "split", "data0", "--dry-run")).status == 228
+        assert (await a.status(0)).state is PairState.PSUS
+        assert (await cli(a.port, "resync", "data0", "--force")).status == 0
+        host.close()

@@ -1,0 +1,8 @@
+"""Helper that runs ``pairvol`` against an array."""
+
+from scripts.harness.managed_sites import run_module
+from scripts.harness.processes import Completed
+
+
+async def cli(port: int, *arguments: str) -> Completed:
+    return await run_module("target", "-a", f"iscsi://127.0.0.1:{port}", *arguments)
