@@ -60,7 +60,7 @@ def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) ->
 
 def _row(status: PairStatus, side: str, lun: int, ldev_format: str) -> list[str]:
     own, address = ldev_format.format(status.ldev), ["CL1-A-1", "0", str(lun), status.serial]
-    row = [status.group_name or "-", status.pair_name, side, *address, own, status.role.label]
+    row = [status.group_name or "-", status.pair_name, side, *address, own, status.role.cci_label]
     if status.role is PairRole.SMPL:
         return [*row, "-", "-", "-", "-", "-"]
     writable = status.role is PairRole.S_VOL and StatusFlag.S_VOL_WRITABLE in status.flags
@@ -74,7 +74,7 @@ def _implied_peer_row(own: PairStatus, lun: int, ldev_format: str) -> list[str]:
     role = {PairRole.P_VOL: PairRole.S_VOL, PairRole.S_VOL: PairRole.P_VOL}.get(own.role, PairRole.SMPL)
     known = StatusFlag.LINK_UP in own.flags
     ldev = ldev_format.format(own.peer_ldev) if known else "-"
-    row = [own.group_name or "-", own.pair_name, "R", "CL1-A-1", "0", str(lun), own.peer_serial, ldev, role.label]
+    row = [own.group_name or "-", own.pair_name, "R", "CL1-A-1", "0", str(lun), own.peer_serial, ldev, role.cci_label]
     if role is PairRole.SMPL or not known:
         return [*row, "-", "-", "-", "-", "-"]
     return [*row, state_label(role, own.state), own.fence.name, "-", ldev_format.format(own.ldev), "-"]

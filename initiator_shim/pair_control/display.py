@@ -100,7 +100,7 @@ def _remote_line(unit: PairUnit) -> tuple[str, ...]:
     role = {PairRole.P_VOL: PairRole.S_VOL, PairRole.S_VOL: PairRole.P_VOL}.get(own.role, PairRole.SMPL)
     known = _is_peer_connected(own)
     fence, percent, partner, writable = _trailing_columns(own, known and role is PairRole.S_VOL, str(own.ldev))
-    label = role.label if known or own.role is not PairRole.SMPL else "----"
+    label = role.cci_label if known or own.role is not PairRole.SMPL else "----"
     return (
         own.group_name or "-",
         f"{own.pair_name}(R)",
@@ -130,7 +130,7 @@ def _line(status: PairStatus, side: str, lun: int) -> tuple[str, ...]:
         f"{status.pair_name}({side})",
         _port_column(lun),
         status.serial,
-        f"{status.ldev}.{status.role.label}",
+        f"{status.ldev}.{status.role.cci_label}",
         state_label(status.role, status.state),
         *_trailing_columns(status, status.role is PairRole.S_VOL, _peer_ldev(status)),
     )
@@ -168,7 +168,7 @@ def format_role_and_state(status: PairStatus) -> str:
     """Return the role and state that ``pairvol cci`` prints after a state change, such as "P-VOL COPY"."""
     if status.role is PairRole.SMPL:
         return "not paired"
-    return f"{status.role.label} {state_label(status.role, status.state)}"
+    return f"{status.role.cci_label} {state_label(status.role, status.state)}"
 
 
 def format_table_notes(units: Sequence[PairUnit], *, peer_asked: bool) -> list[str]:
@@ -193,7 +193,7 @@ def format_protection(units: Sequence[PairUnit]) -> list[str]:
 
 
 _ARBITER_DESCRIPTIONS = {
-    Arbiter.P_VOL: "failover-ready without a witness: after a link loss, the P-VOL's array continues",
+    Arbiter.P_VOL: "failover-ready without a witness: after a link loss, the primary site continues",
     Arbiter.WITNESS: "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues",
 }
 

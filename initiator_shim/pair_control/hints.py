@@ -36,7 +36,7 @@ _DEFAULT_HINTS = {
     Refusal.EPOCH_CHANGED: "; check pairvol status, then retry",
     Refusal.ALREADY_SUSPENDED: "; resume replication with pairvol pair resync {name}",
     Refusal.NOT_CONFIGURED: "; both configurations need its [[pairs]] section",
-    Refusal.OWNED: "; the P-VOL moves when a host of the other site wins a RESERVE",
+    Refusal.OWNED: "; the primary moves when a host of the other site wins a RESERVE",
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
     Refusal.RECORD_LOST: "; only the surviving replica can be the source; see pairvol status at its site",
     Refusal.OFFLINE: "; see pairvol health for the cause and the commands that repair it",

@@ -40,7 +40,7 @@ def format_owner(owner: Site | None) -> str:
 
 def _replica(site: Site, status: PairStatus | None) -> str:
     array = site.array
-    return f"{array} {status.role.label} {shown_state(status.role, status.state)}" if status else f"{array} down"
+    return f"{array} {status.role.cci_label} {shown_state(status.role, status.state)}" if status else f"{array} down"
 
 
 def replicas(statuses: Statuses) -> str:

@@ -206,7 +206,7 @@ class Timeline:
         if status is None:
             return f"{array}  {self._palette.bad('down')}" + " " * 20
         state = shown_state(status.role, status.state)
-        role_and_state = self._palette.strong(f"{status.role.label:5} {state:4}")
+        role_and_state = self._palette.strong(f"{status.role.cci_label:5} {state:4}")
         return f"{array}  {role_and_state}  epoch {status.epoch:<4}  "
 
     def _verdict(self, text: str) -> str:
@@ -282,7 +282,7 @@ def _as_json(status: PairStatus | None) -> dict[str, Any] | None:
     if status is None:
         return None
     return {
-        "role": status.role.label,
+        "role": status.role.cci_label,
         "state": shown_state(status.role, status.state),
         "epoch": status.epoch,
         "owner": status.owner.initiator_name if status.owner else None,

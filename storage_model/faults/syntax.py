@@ -173,7 +173,7 @@ def _parse_host(text: str) -> str:
             f"host={text} is not one iSCSI name or its end after a colon", fix="set one fault for each host"
         )
     if matches_host(text, ADMIN_INITIATOR_NAME):
-        raise UserError(f"host={text} would never fire, because no fault matches pairvol")
+        raise UserError(f"host={text} would never fire, because no fault affects the administrator")
     return text
 
 

@@ -7,6 +7,7 @@ from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import list_stalled_sites, suggest_replacement
 from storage_model.health.snapshot_findings import check_resync_image
 from storage_model.health.volume_view import VolumeView
+from storage_model.management.catalog import Mode
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.extents import Extents
 from storage_model.pair.states import PairRole, PairState
@@ -75,8 +76,8 @@ def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
         name = view.volume.name
         fixes = [Fix("If that lasts, repeat it, or run", f"pairvol volume remove {name}")]
         if verb is VolumeVerb.SET:  # the volume is in use, and has lost its mode and its group with its pair
-            modes = ("active/active", "active-active"), ("active/passive", "active-passive")
-            fixes = [Fix(f"To make it {text}", f"pairvol volume set {name} --{mode}") for text, mode in modes]
+            modes = Mode.STRETCHED, Mode.REPLICATED
+            fixes = [Fix(f"To make it {mode}", f"pairvol volume set {name} {mode.option}") for mode in modes]
         yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairvol volume {verb} has not finished", "", *fixes)
 
 

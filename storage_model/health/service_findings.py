@@ -30,7 +30,7 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
         yield view.report(
             Kind.NOT_SERVED,
             f"{_REFUSALS[Service.READ_ONLY if is_readable else Service.REFUSED]} at {view.site}",
-            _add_risk(view, "this is the S-VOL"),
+            _add_risk(view, "this is the secondary"),
             *_suggest_takeover(view),
             site=view.site,
             since=view.status.suspended_at or None,

@@ -24,15 +24,13 @@ class Mode(StrEnum):
     """The replication mode of a volume."""
 
     LOCAL = "local"
-    REPLICATED = "replicated"
-    """Active/passive."""
-    STRETCHED = "stretched"
-    """Active/active."""
+    REPLICATED = "active/passive"
+    STRETCHED = "active/active"
 
     @property
     def option(self) -> str:
         """The option of ``volume add`` and ``volume set`` that selects the mode."""
-        return {Mode.LOCAL: "--local", Mode.REPLICATED: "--active-passive", Mode.STRETCHED: "--active-active"}[self]
+        return f"--{self.replace('/', '-')}"
 
 
 class VolumeSettings(Stored, frozen=True):

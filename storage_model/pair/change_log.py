@@ -42,8 +42,8 @@ def describe_lost_record(evidence: str, peer_name: str) -> str:
     return (
         f"this array has no record of the pair, but {evidence}; the volume rejects host I/O until it is rebuilt."
         f" After pairvol site replace, that starts by itself. Otherwise, at {peer_name}, run the resync command"
-        " that pairvol status shows there; WWIDs and reservations stay. If the pair was deleted there, run pairvol"
-        " create instead"
+        " that pairvol status shows there; WWIDs and reservations stay. If the pair was deleted there, run"
+        " pairvol cci paircreate instead"
     )
 
 
@@ -52,9 +52,9 @@ def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]
     state, epoch = compute_replica_state(record, identity), record.committed
     arbiter = "none"
     if epoch.arbiter and record.state is PairState.PAIR:
-        arbiter = "P-VOL" if is_p_vol_arbiter(epoch.arbiter) else "witness"
+        arbiter = "primary" if is_p_vol_arbiter(epoch.arbiter) else "witness"
     return {
-        "": record.state.name,
+        "": record.state.label,
         "role": state.role.label,
         "data": state.data.name,
         "owner": "none" if epoch.owner is None else epoch.owner.describe(identity.sites),
@@ -96,5 +96,5 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
     if new.state is not PairState.PAIR or new.arbiter == old.arbiter:
         return "the arrays committed a new epoch"
     if is_p_vol_arbiter(new.arbiter):
-        return "the witness is not usable; only the P-VOL's array will continue after a link loss"
+        return "the witness is not usable; only the primary site will continue after a link loss"
     return "the arrays agreed on a new witness register; either array can take over"

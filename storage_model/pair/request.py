@@ -214,7 +214,7 @@ def _check_can_delete(record: PairRecord) -> None:
     if _p_vol_lacks_data(record):
         # Hosts of the P-VOL would lose the regions that it has not fetched yet.
         copying = record.state is PairState.COPY
-        raise PairRefused(Refusal.COPYING if copying else Refusal.SUSPENDED_BY_ERROR, "only the S-VOL is complete")
+        raise PairRefused(Refusal.COPYING if copying else Refusal.SUSPENDED_BY_ERROR, "only the secondary is complete")
 
 
 def make_delete_epoch(record: PairRecord, number: int, serials: Iterable[str]) -> PairEpoch:
@@ -273,7 +273,7 @@ def _resync_epoch(
             raise PairRefused(Refusal.BOTH_WRITTEN)
         good = Side.S_VOL
     if request.claim is not None and new_role is not PairRole.P_VOL:
-        raise PairRefused(Refusal.IS_S_VOL, "ownership can be claimed only at the P-VOL's array")
+        raise PairRefused(Refusal.IS_S_VOL, "ownership can be claimed only at the primary site")
     if committed.empty_at and (committed.empty_at == committed.p_serial) is (good is Side.P_VOL):
         raise PairRefused(Refusal.RECORD_LOST)
     if not request.force:

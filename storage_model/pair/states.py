@@ -19,6 +19,11 @@ class PairRole(IntEnum):
 
     @property
     def label(self) -> str:
+        """The name of the role outside ``pairvol cci``."""
+        return Side(self).label
+
+    @property
+    def cci_label(self) -> str:
         """The role as Hitachi CCI prints it, for example "P-VOL"."""
         return {PairRole.SMPL: "SMPL", PairRole.P_VOL: "P-VOL", PairRole.S_VOL: "S-VOL"}[self]
 
@@ -40,7 +45,7 @@ class PairState(IntEnum):
     @property
     def label(self) -> str:
         """The name of the state outside ``pairvol cci``."""
-        return ("pair not created", "copying", "in sync", "split", "suspended")[self]
+        return ("not paired", "copying", "in sync", "split", "suspended")[self]
 
 
 class FenceLevel(IntEnum):
@@ -72,8 +77,8 @@ class Side(IntEnum):
 
     @property
     def label(self) -> str:
-        """The side as it appears in messages, for example "P-VOL"."""
-        return self.name.replace("_", "-")
+        """The side as it appears in messages."""
+        return ("none", "primary", "secondary")[self]
 
 
 class PairVerb(Enum):
@@ -115,15 +120,15 @@ class Refusal(Enum):
     """
 
     # The member names are part of the link protocol (target/replication/control/messages.py).
-    NOT_PAIRED = (0x5, 0x8001, "the volume is not paired (SMPL)")
-    IS_P_VOL = (0x5, 0x8002, "the local volume is the P-VOL")
-    IS_S_VOL = (0x5, 0x8003, "the local volume is the S-VOL")
-    COPYING = (0x5, 0x8004, "the pair is copying (COPY)")
-    MIRRORING = (0x5, 0x8005, "the pair is mirroring (PAIR)")
-    SUSPENDED_BY_ERROR = (0x5, 0x8006, "the pair is suspended by an error (PSUE): specify the resync source")
+    NOT_PAIRED = (0x5, 0x8001, "the volume is not paired")
+    IS_P_VOL = (0x5, 0x8002, "the local volume is the primary")
+    IS_S_VOL = (0x5, 0x8003, "the local volume is the secondary")
+    COPYING = (0x5, 0x8004, "the pair is copying")
+    MIRRORING = (0x5, 0x8005, "the pair is in sync")
+    SUSPENDED_BY_ERROR = (0x5, 0x8006, "the pair is suspended by an error, so a resync needs a source")
     EPOCH_CHANGED = (0x5, 0x8007, "the pair changed since its epoch was read")
     ALREADY_PAIRED = (0x5, 0x8008, "the volume is already paired")
-    ALREADY_SUSPENDED = (0x5, 0x8009, "the pair is already suspended (PSUS)")
+    ALREADY_SUSPENDED = (0x5, 0x8009, "the pair is already split")
     NOT_CONFIGURED = (0x5, 0x800A, "the pair is not configured on this array or on {peer}")
     BOTH_WRITTEN = (0x5, 0x800B, "both replicas were written while suspended: specify the resync source")
     OWNED = (0x5, 0x800C, "the quorum volume has an owner")
@@ -131,7 +136,7 @@ class Refusal(Enum):
     NOT_QUORUM = (0x5, 0x800E, "only a quorum volume can have an owner")
     STALE = (0x5, 0x800F, "the replica to be promoted is superseded, stale or inconsistent")
     PEER_REACHABLE = (0x5, 0x8014, "a forced takeover is not allowed while {peer} is reachable")
-    GROUP_DIVIDED = (0x5, 0x8015, "the group has P-VOLs on both arrays: change its pairs one by one")
+    GROUP_DIVIDED = (0x5, 0x8015, "the group has primaries at both sites: change its pairs one by one")
     RESERVED = (0x5, 0x8016, "the volume has persistent registrations or is reserved by a host")
     INCONSISTENT = (0x5, 0x8018, "the resync source is inconsistent, and the other replica is complete")
     ROLLED_BACK = (0x5, 0x8019, "the resync source was rolled back to an earlier state")
@@ -140,8 +145,8 @@ class Refusal(Enum):
     RECORD_LOST = (0x5, 0x801C, "the copy source is at an array that has lost its record of the pair")
     OFFLINE = (0x5, 0x801D, "the volume is offline")
     NOT_ADMIN = (0x5, 0x8028, "the initiator's access rule lacks admin = true")
-    HAS_DATA = (0x5, 0x8030, "the volume that would become the S-VOL has data, which the copy would overwrite")
-    HAS_HOSTS = (0x5, 0x8031, "hosts are using the volume that would become the S-VOL, and would lose it")
+    HAS_DATA = (0x5, 0x8030, "the volume that would become the secondary has data, which the copy would overwrite")
+    HAS_HOSTS = (0x5, 0x8031, "hosts are using the volume that would become the secondary, and would lose it")
     WRONG_DIRECTION = (0x5, 0x8032, "an empty volume would overwrite one that has data or hosts")
     PEER_UNREACHABLE = (0x2, 0x8010, "{peer} is unreachable")
     IN_DOUBT = (0x2, 0x8011, "an earlier change of this pair is in doubt")

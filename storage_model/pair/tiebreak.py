@@ -137,7 +137,7 @@ _TEXTS = {
     Protection.NONE: "the pair is not stretched, or not created",
     Protection.PROTECTED: "if either array is lost, the other takes over",
     Protection.DISCONNECTED: "the replicas are not connected",
-    Protection.NOT_IN_SYNC: "the pair, or another pair of its group, is not in PAIR",
+    Protection.NOT_IN_SYNC: "the pair, or another pair of its group, is not in sync",
     Protection.DISK_FAULT: "a disk of the pair or of its group is stalled or has failed",
     Protection.WITNESS_UNUSABLE: "{site} cannot use the witness",
     Protection.WITNESS_UNUSABLE_AT_PEER: "{peer} cannot use the witness",

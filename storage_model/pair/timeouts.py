@@ -49,7 +49,7 @@ undetected if it rolls the array back by less than this."""
 
 assert 2 * PING_INTERVAL_SECONDS < PEER_TIMEOUT_SECONDS, "one late keepalive must not close the link"
 assert PING_INTERVAL_SECONDS < STRETCHED_PEER_TIMEOUT_SECONDS, (
-    "one array gets its first stretched pair before the other"
+    "one array gets its first active/active volume before the other"
 )
 assert 2 * STRETCHED_PING_INTERVAL_SECONDS < STRETCHED_PEER_TIMEOUT_SECONDS, "one late keepalive must not fail over"
 
@@ -219,7 +219,7 @@ FAILED_DISK_DELAY_SECONDS: Final = 5.0
 assert PEER_REQUEST_STALL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, "a stalled disk must fail its pair, not the link"
 assert STRETCHED_PEER_REQUEST_STALL_SECONDS <= PEER_REQUEST_STALL_SECONDS, "the link checks the shorter limit first"
 assert STRETCHED_PEER_REQUEST_STALL_SECONDS < DISK_IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS, (
-    "if both disks are slow, the S-VOL must fail first, so that the P-VOL stays where it is"
+    "if both disks are slow, the secondary must fail first, so that the primary stays where it is"
 )
 assert STATE_SAVE_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, (
     "an array with a stalled state directory must isolate itself before the link times out and reconnects"

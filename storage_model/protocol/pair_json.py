@@ -27,7 +27,7 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "pair": status.pair_name,
         "group": status.group_name,
         "volume": status.volume_name,
-        "role": status.role.label,
+        "role": status.role.cci_label,
         "state": status.state.name,
         "fence": status.fence.name.lower(),
         "copy_percent": status.copy_percent if status.is_progress_known else None,

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from storage_model.options.sizes import format_bytes
 from storage_model.protocol.array_report import ArrayReport, UnitReport
 
-_UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "PAIR", "RESERVED", "BACKING STORE"
+_UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "RESERVED", "BACKING STORE"
 _SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"
 
 
@@ -23,7 +23,7 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
         (session.initiator, session.address, str(session.portal_group), _format_duration(report.now - session.since))
         for session in report.sessions
     ]
-    title = f"{report.name}  serial {report.serial}, version {report.version}, up {up}"
+    title = f"{report.name}  version {report.version}, up {up}"
     return [
         title,
         *report.problems,
@@ -43,7 +43,7 @@ def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tu
         writes = _per_second(writes, (before.writes, before.written_bytes), seconds)
     moved = [f"{number} cmds{suffix}, {format_bytes(length)}{suffix}" for number, length in (reads, writes)]
     size = format_bytes(unit.size_bytes)
-    return str(unit.lun), unit.volume, size, *moved, unit.pair or "-", unit.reserved or "-", unit.backing_store
+    return str(unit.lun), unit.volume, size, *moved, unit.reserved or "-", unit.backing_store
 
 
 def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -> tuple[int, int]:

@@ -94,9 +94,7 @@ def _describe_witness(sites: Sequence[SiteSummary]) -> str:
         return ""
     addresses = ", ".join(endpoint.url.partition("://")[2] for endpoint in witness.endpoints)
     users = " and ".join(site.name for site in sites if site.witness is not None and site.witness.is_usable)
-    state = (
-        f"usable from {users}" if users else "not usable" if witness.is_needed else "unused without stretched volumes"
-    )
+    state = f"usable from {users}" if users else "not usable" if witness.is_needed else "not needed yet"
     return f"{addresses}, {state}" if addresses else state
 
 
@@ -109,7 +107,7 @@ def _format_volumes(health: Health) -> list[str]:
         "VOLUME": [each.name for each in volumes],
         "LUN": [str(each.lun) for each in volumes],
         "SIZE": [format_bytes(each.size_bytes) for each in volumes],
-        "KIND": [each.kind for each in volumes],
+        "MODE": [each.kind for each in volumes],
         "PAIR": [each.pair or "-" for each in volumes if has_pair_names],
         "GROUP": [each.group or "-" for each in volumes if has_groups],
         "SERVED AT": [_describe_service(each, health.sites) for each in volumes],

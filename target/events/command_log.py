@@ -95,7 +95,7 @@ def _describe_pair_control(unit: LogicalUnit, command: PairControlOut) -> str:
 
 
 def _to_words(constant: str) -> str:
-    return constant.lower().replace("p_vol", "P-VOL").replace("s_vol", "S-VOL").replace("_", " ")
+    return constant.lower().replace("p_vol", "primary").replace("s_vol", "secondary").replace("_", " ")
 
 
 def _join(name: str, subject: str, options: list[str]) -> str:

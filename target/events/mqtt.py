@@ -63,7 +63,7 @@ class EventBus:
         """Queue the pair's status for publication. Never blocks."""
         message = {
             "pair": status.pair_name,
-            "role": status.role.label,
+            "role": status.role.cci_label,
             "state": status.state.name,
             "epoch": status.epoch,
             "owner": status.owner.initiator_name if status.owner else None,

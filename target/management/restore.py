@@ -241,9 +241,7 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, s_vols: Sequence
                     await site.run(_take_back, _SwapRequest(moved[0].replica.identity.name))
                 await _wait_for_resync(context, pairs)
         if moved[0].replica.role is PairRole.P_VOL:
-            notes.append(
-                f"the P-VOL has moved to this site; to move it back, run pairvol pair takeover {name} at {peer}"
-            )
+            notes.append(f"this site is now the primary; to change that, run pairvol pair swap {name} at {peer}")
     return notes
 
 

@@ -191,7 +191,7 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
         elif record.may_lack_data(config.serial) or is_failover_ready(record):
             raise UserError(f"{refusal}: {lost} may have newer data of {name}", fix=takeover)
         elif replica.role is PairRole.S_VOL:
-            raise UserError(f"{refusal}: {lost} has the P-VOL of {name}", fix=takeover)
+            raise UserError(f"{refusal}: {lost} has the primary of {name}", fix=takeover)
     return unusable
 
 

@@ -147,7 +147,7 @@ async def _plan_creation(context: Context, request: SnapshotRequest) -> Plan:
 async def _create(context: Context, request: SnapshotRequest) -> SnapshotResult:
     info = describe_snapshot(context.array, await create_snapshot(context.array, request.name, request.snapshot))
     replicas = [control.replica for control in context.array.volumes.list_controls(info.volumes)]
-    note = "is suspended, so the snapshot lacks what hosts have written to its P-VOL since"
+    note = "is suspended, so the snapshot lacks what hosts have written to its primary since"
     notes = tuple(f"pair {each.identity.name} {note}" for each in replicas if is_left_behind(each))
     return SnapshotResult(**asdict(info), notes=notes)
 

@@ -69,7 +69,7 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
         return not any(replica.protection in _WAITING_FOR_WITNESS for replica in peer.replicas)
 
     if not is_settled():
-        context.progress("waiting until the stretched pairs are protected again")
+        context.progress("waiting until the active/active volumes are protected again")
     if not await wait_until(is_settled, PROTECTION_WAIT_SECONDS):
         raise UserError(
             "both sites have the new witness, but the pairs are not protected yet", fix="see pairvol health"

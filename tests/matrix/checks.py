@@ -35,7 +35,9 @@ async def check_healthy_volume(installation: Installation, volume: Volume, *, is
         if not (row := await installation.find_volume(site, volume.name)):
             continue
         name, path = f"{volume.name} at {site.site}", await volume.host.find_path(site, volume.lun)
-        is_usable = path is not None and path.wwid == volume.wwid and (path.is_active or row["mode"] == "replicated")
+        is_usable = (
+            path is not None and path.wwid == volume.wwid and (path.is_active or row["mode"] == "active/passive")
+        )
         installation.check(is_usable, Property.TRUTHFUL, f"HEALTHY, but the path to {name} is {path}")
         sizes |= {path.size_bytes} if path is not None and path.is_active else set()
         if row["pair_state"] == "PAIR":

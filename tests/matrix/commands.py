@@ -220,7 +220,7 @@ INVOCATIONS = [
     Invocation(
         "volume-stretch",
         "volume set db --active-active",
-        _has_setting("mode", "stretched"),
+        _has_setting("mode", "active/active"),
         kinds=frozenset({Kind.REPLICATED, Kind.LOCAL}),
     ),
     Invocation("volume-regroup", "volume set db --group other", _has_setting("group", "other"), kinds=_ONE_KIND),

@@ -75,7 +75,7 @@ def describe_outcome(data: bytes) -> str:
     rest = data[3:]
     if status == ScsiStatus.GOOD and len(rest) > 40:
         pair = PairStatus.decode(rest)
-        return f"GOOD: {pair.role.label} in {pair.state.name}, epoch {pair.epoch}, {describe_owner(pair.owner)}"
+        return f"GOOD: {pair.role.cci_label} in {pair.state.name}, epoch {pair.epoch}, {describe_owner(pair.owner)}"
     if not sense_length:
         return ScsiStatus(status).name.replace("_", " ")
     return f"CHECK CONDITION, {PairRefused(status, decode_sense(rest[:sense_length]))}"

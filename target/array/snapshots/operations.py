@@ -96,8 +96,8 @@ def check_deletion(array: Array, name: str, snapshot: str) -> list[SnapshotRecor
     records = find_snapshot(array, name, snapshot, may_be_deleted=True)
     if records[0].kind is SnapshotKind.RESYNC:
         raise UserError(
-            f"{snapshot} is this site's only consistent copy of {name}; the array deletes it when the resync reaches"
-            f" PAIR or space runs out",
+            f"{snapshot} is this site's only consistent copy of {name}; the array deletes it when the resync"
+            " completes or space runs out",
             fix="to free it now, delete the pair",
         )
     array.snapshots.check_can_delete(records)

@@ -77,7 +77,7 @@ class RestoredPairs:
                         raise UserError(problem, fix="see pairvol health") from None
             if clock() > deadline:
                 problem = problem or f"pair {replica.identity.name} is resyncing"
-                raise UserError(problem, fix="repeat the command when it is in PAIR (see pairvol status --watch)")
+                raise UserError(problem, fix="repeat the command when it is in sync (see pairvol status --watch)")
             await sleep(POLL_SECONDS)
 
     async def _request(self, control: PairControl, verb: PairVerb, *, as_group: bool) -> None:
@@ -222,17 +222,17 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
         return
     if replica.role is PairRole.S_VOL and replica.state is not PairState.PAIR:
         raise UserError(
-            f"pair {name} is suspended, and this site has its S-VOL",
+            f"pair {name} is suspended, and this site has its secondary",
             fix=f"first resync it (see pairvol health) or, if {peer} is lost, run pairvol pair takeover {name} --force",
         )
     if replica.role is PairRole.S_VOL:
         if not can_swap:
             raise UserError(
-                f"this site has the S-VOL of pair {name}", fix=f"first run pairvol pair takeover {name} here"
+                f"this site has the secondary of pair {name}", fix=f"first run pairvol pair swap {name} here"
             )
     elif replica.record.is_s_vol_writable:
         raise UserError(
-            f"pair {name} has a writable S-VOL, whose changes would be lost",
+            f"pair {name} has a writable secondary, whose changes would be lost",
             fix=f"first run pairvol pair resync {name}",
         )
     elif case is AccessCase.P_VOL_FENCE_LEVEL:
@@ -257,7 +257,7 @@ def check_snapshot_point(replicas: Sequence[Replica]) -> None:
         if reason := describe_inconsistency(replica):
             raise UserError(
                 f"the replica of pair {replica.identity.name} at this site is inconsistent: {reason}",
-                fix="wait for PAIR, or take the snapshot at the other site with --site",
+                fix="wait until it is in sync, or take the snapshot at the other site with --site",
             )
     if first := next(filter(is_left_behind, replicas), None):
         for other in replicas:

@@ -5,7 +5,7 @@ import os
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
-from initiator_shim.pair_control.exit_codes import OK
+from initiator_shim.pair_control.exit_codes import NOT_REACHED, OK
 from initiator_shim.pair_control.hints import general_hint
 from storage_model.errors import UserError
 from storage_model.management.catalog import Mode
@@ -25,7 +25,7 @@ from storage_model.management.volumes import (
     VolumeResult,
 )
 from storage_model.options.sizes import format_exact_size
-from storage_model.pair.states import Refusal
+from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from target.cli.array_view import format_table
 from target.cli.client import ClientCommand, array_command, print_plan, print_result
@@ -33,10 +33,6 @@ from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
 from target.cli.selection import add_json, find_volume
 
-_NOT_REPLICATED = 1
-"""The exit status of ``volume add`` if the pair exists but is not in PAIR."""
-_NOT_IN_SERVICE = 1
-"""The exit status of ``volume accept`` if hosts cannot use the volume yet."""
 _REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive"}
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
@@ -107,7 +103,7 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
 
 
 def _get_exit_status(result: VolumeResult) -> int:
-    return OK if result.state in (None, "PAIR") else _NOT_REPLICATED
+    return OK if result.state in (None, PairState.PAIR.label) else NOT_REACHED
 
 
 def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
@@ -150,7 +146,7 @@ def _format_removed(result: VolumeRemoveResult) -> str:
 def _describe_state(volume: ListedVolume) -> str:
     if volume.pending:
         return "being removed" if volume.pending == "remove" else "being added"
-    return "offline" if volume.is_offline else volume.pair_state or "-"
+    return "offline" if volume.is_offline else volume.pair_state or "not replicated"
 
 
 def _format_list(result: VolumeListResult) -> str:
@@ -281,7 +277,7 @@ COMMANDS = [
         "serve an offline volume from a different disk, or without its snapshots",
         _format_accepted,
         _add_accept_arguments,
-        exit_status=lambda result: _NOT_IN_SERVICE if result.problem else OK,
+        exit_status=lambda result: NOT_REACHED if result.problem else OK,
         sites=SiteRule.CHOSEN,
     ),
     ClientCommand(

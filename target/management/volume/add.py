@@ -228,7 +228,7 @@ def check_names(context: Context, sites: Sequence[InspectedSite], name: str, set
         raise UserError(f"--group {group} is the name of a volume outside that group", fix="choose another group")
     if any(pair.group == group and pair.is_stretched is not (settings.mode is Mode.STRETCHED) for pair in others):
         other = Mode.REPLICATED if settings.mode is Mode.STRETCHED else Mode.STRETCHED
-        raise UserError(f"group {group} consists of {other} volumes", fix=f"use --{other}, or another --group")
+        raise UserError(f"group {group} consists of {other} volumes", fix=f"use {other.option}, or another --group")
 
 
 async def _add_local(context: Context, request: VolumeAddRequest, settings: VolumeSettings) -> VolumeResult:
@@ -418,7 +418,7 @@ def check_group_site(site: InspectedSite | None, source: InspectedSite, name: st
     """Raise UserError if a new P-VOL at ``source`` cannot join a group whose P-VOLs are at ``site``."""
     if site is not None and site is not source and settings.mode is not Mode.STRETCHED:  # that kind follows its group
         raise UserError(
-            f"volume {name} is at {source.facts.name}, but the P-VOLs of group {settings.group} are at"
+            f"volume {name} is at {source.facts.name}, but the primaries of group {settings.group} are at"
             f" {site.facts.name}",
             fix=f"choose another --group, or first run pairvol pair takeover {settings.group} at {source.facts.name}",
         )
@@ -487,10 +487,10 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
         is_copying = replica.state is PairState.COPY and replica.is_connected
         if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
             is_protected = replica.protection is Protection.PROTECTED
-            return replace(result, state=replica.state.name, is_protected=is_protected, warning=warning)
+            return replace(result, state=replica.state.label, is_protected=is_protected, warning=warning)
         text = f"waiting: {replica.protection.describe(replica.sites.peer)}"
         if replica.state is not PairState.PAIR:
-            text = f"{replica.state.name}: {build_pair_status(replica).copy_percent}% in sync"
+            text = build_pair_status(replica).state_name
         await wait.pause(text, has_advanced=is_copying)
 
 

@@ -108,7 +108,7 @@ def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
         urls=tuple(f"iscsi://{portal.address}/{config.iqn}/{own.lun}" for portal in list_portals(array)),
         pending=own.pending,
         is_offline=own.name not in array.volumes,
-        pair_state="" if control is None else control.replica.state.name,
+        pair_state="" if control is None else control.status().state_name,
         role=PairRole.SMPL if control is None else control.replica.role,
         is_current=control is None or control.replica.current.data is DataState.UP_TO_DATE,
         is_managed=volume.is_managed,

@@ -165,7 +165,7 @@ async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size
             raise UserError(f"{pending}: pair {pair} grows after its resync", fix="see pairvol health")
         done = max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
         copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
-        waiting = f"waiting for the resync of pair {pair}, which is in {control.replica.state.name}"
+        waiting = f"waiting for the resync of pair {pair}, which is {control.replica.state.label}"
         await wait.pause(f"{name}: {copying if control.growth.is_possible else waiting}", has_advanced=is_progressing)
 
 

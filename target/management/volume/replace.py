@@ -110,7 +110,7 @@ async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceRe
     control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
     if result.was_armed and not request.no_wait:
         await _arm(control)
-    return replace(result, state=control.status().state.name)
+    return replace(result, state=control.status().state.label)
 
 
 @step("volume.plan-replacement", is_read_only=True)

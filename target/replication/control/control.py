@@ -356,7 +356,7 @@ class PairControl:
         """
         replica = self.replica
         if replica.role is PairRole.S_VOL:
-            raise PairRefused(Refusal.IS_S_VOL, "run the verify at the P-VOL's array")
+            raise PairRefused(Refusal.IS_S_VOL, "run the verify at the primary site")
         if replica.state is not PairState.PAIR:
             raise PairRefused(_VERIFY_REFUSALS[replica.state])
         if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:

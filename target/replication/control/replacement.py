@@ -20,6 +20,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, Refusal, Side
 from storage_model.pair.timeouts import REPLACEMENT_SEEN_SECONDS, REPLACEMENT_WAIT_SECONDS
 from storage_model.protocol.hello_frames import ANY_BLANK_ARRAY, Hello
+from storage_model.protocol.pair_json import format_resync_command
 from storage_model.site_names import SiteNames
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
@@ -118,11 +119,11 @@ class Replacement:
         """Return the resync command for each group or pair if an empty peer waits to be accepted."""
         commands = dict[str, None]()
         for group in self._peer.groups if self.has_candidate else ():
-            force = " --force" if _lacks_data(group.replicas.values()) else ""
+            is_incomplete = _lacks_data(group.replicas.values())
             for name, replica in group.replicas.items():
                 if replica.role is not PairRole.SMPL:
-                    side = _side_of(replica).name[0].lower()
-                    commands[f"pairvol pair resync {group.name or name} --good {side}{force}"] = None
+                    source = replica.sites.site or replica.sites.serial
+                    commands[format_resync_command(group.name or name, source, is_incomplete=is_incomplete)] = None
         return tuple(commands)
 
     async def before_resync(self, control: PairControl, request: PairRequest) -> None:

@@ -427,7 +427,7 @@ class Requests:
             if value.state in MIRRORED_STATES:
                 check_not_busy(self._replicas[name])
             if change.request.verb is PairVerb.SPLIT and self._replicas[name].copy.unreadable.extents:
-                raise PairRefused(Refusal.COPYING, "the split S-VOL would serve old data for the unreadable blocks")
+                raise PairRefused(Refusal.COPYING, "the split secondary would serve old data for the unreadable blocks")
             if value.role_at(change.replica.identity.serial) is not PairRole.S_VOL:
                 check_disk_not_stalled(self._replicas[name])
 

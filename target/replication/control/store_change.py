@@ -83,7 +83,7 @@ async def locked_for_store_change(control: PairControl, *, force: bool) -> Async
     try:
         check_settled(replica)
         if replica.is_failover_ready and replica.role is PairRole.P_VOL:
-            raise UserError(f"pair {name}: the P-VOL has returned to this site", fix="repeat the command")
+            raise UserError(f"pair {name}: the primary has returned to this site", fix="repeat the command")
         if not force and has_own_writes(replica.record, replica.identity.serial, replica):
             raise UserError(
                 f"pair {name}: this replica now has writes that the other lacks; nothing was changed",

@@ -257,7 +257,7 @@ class CommandForwarder:
         await gate.enter()
         try:
             if self._replica.role is not PairRole.P_VOL:
-                raise InTransition(f"the P-VOL has moved to {self._replica.sites.peer}; the host must retry")
+                raise InTransition(f"the primary has moved to {self._replica.sites.peer}; the host must retry")
             await self._p_vol.write(offset, len(data), data, fua=fua, kept=kept)
         finally:
             gate.leave()

@@ -122,7 +122,7 @@ def _decode_error(reply: Frame | LinkDown, peer: str) -> Exception | None:
     if isinstance(reply, LinkDown):
         return InTransition("the link failed during a forwarded write; the host must retry")
     if reply.flags != _DONE:
-        return NotStarted(f"{peer} does not have the P-VOL")
+        return NotStarted(f"{peer} does not have the primary")
     try:
         outcome = ForwardedOutcome.decode(reply.payload)
         sense = decode_sense(outcome.sense) if outcome.status is ScsiStatus.CHECK_CONDITION else None

@@ -65,7 +65,7 @@ MAX_FLUSH_GROUP_SIZE = 1024
 MAX_CONCURRENT_FLUSHES = 4
 """The limit on a pair's FLUSH frames in flight for hosts. With fewer, flushes would queue longer on a long link."""
 
-_PEER_CANNOT_READ = "the block is only on the S-VOL, which has a medium error there"
+_PEER_CANNOT_READ = "the block is only on the secondary, which has a medium error there"
 
 KeptData: TypeAlias = Callable[[], bytes]
 """For a forwarded write: returns the payload of its FORWARDED frame, or b"" if the peer may have dropped the data."""
@@ -442,7 +442,7 @@ class PrimaryVolume:
     def _check_fetched(self) -> None:
         """Raise NotReady if a copy from the S-VOL to the P-VOL is unfinished, so that the P-VOL lacks data."""
         if self._replica.is_fetching:
-            raise NotReady("the copy to the P-VOL was interrupted; resync the pair first")
+            raise NotReady("the copy to the primary was interrupted; resync the pair first")
 
     async def fetch(self, offset_bytes: int, length_bytes: int) -> list[int]:
         """Copy the out-of-sync regions of a byte range from the S-VOL to the P-VOL, during a resync in that direction.
@@ -493,7 +493,7 @@ class PrimaryVolume:
                 blocks = await find_differences(replica, span, _FETCH_DIGESTS)
             except LinkDown as error:
                 await replica.suspend(str(error))
-                raise NotReady(f"the region is only on the S-VOL, which is unreachable: {error}") from None
+                raise NotReady(f"the region is only on the secondary, which is unreachable: {error}") from None
             skipped += await copy_differences(replica, span, blocks, self.fetch_bytes)
         return skipped
 
@@ -501,18 +501,18 @@ class PrimaryVolume:
         """Copy a byte range from the S-VOL. The caller holds the range lock. Raises SourceUnreadable or VolumeError."""
         replica = self._replica
         if replica.state is PairState.PSUE:
-            raise NotReady("the region is only on the S-VOL, and the pair is suspended")
+            raise NotReady("the region is only on the secondary, and the pair is suspended")
         try:
             reply = await replica.link.request(self._replica.make_frame(FrameType.READ, start, length, WriteFlag.ZEROS))
         except LinkDown as error:
             await replica.suspend(str(error))
-            raise NotReady(f"the region is only on the S-VOL, which is unreachable: {error}") from None
+            raise NotReady(f"the region is only on the secondary, which is unreachable: {error}") from None
         if reply.flags == Answer.UNREADABLE:
             raise SourceUnreadable(_PEER_CANNOT_READ)
         runs, data = split_at_zeros(reply.zero_mask, length), memoryview(reply.payload)
         if reply.flags != Answer.DONE or len(data) != sum(len(run) for run, is_zero in runs if not is_zero):
             await replica.suspend(f"{replica.sites.peer} failed a read ({reply.answer_name})")
-            raise NotReady(f"the region is only on the S-VOL, and {replica.sites.peer} cannot read it")
+            raise NotReady(f"the region is only on the secondary, and {replica.sites.peer} cannot read it")
         replica.copy.count_fetched(length_bytes=len(data))
         for run, is_zero in runs:
             if is_zero:

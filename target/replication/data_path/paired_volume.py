@@ -118,7 +118,7 @@ class PairedVolume:
         if data is not None:
             return data
         if replica.is_stretched_s_vol:
-            raise InTransition(f"the P-VOL has moved to {replica.sites.peer}; the host must retry")
+            raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
         if replica.is_fenced or replica.group.is_yielding:
             check_read(replica)
         if replica.role is PairRole.P_VOL:
@@ -219,7 +219,7 @@ class PairedVolume:
             if was_paired:
                 self._check_wwid_kept()
             if replica.is_stretched_s_vol:
-                raise InTransition(f"the P-VOL has moved to {replica.sites.peer}; the host must retry")
+                raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
             check_write(replica)
             if role is PairRole.S_VOL:
                 await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic, allocate=allocate)

@@ -369,7 +369,7 @@ class SecondaryVolume:
                 if (await peer_flush).flags == Answer.DONE:
                     return group
         if replica.identity.is_stretched:  # the host may have written through this array too
-            raise InTransition(f"{replica.sites.peer} cannot flush the P-VOL at the moment")
+            raise InTransition(f"{replica.sites.peer} cannot flush the primary at the moment")
         if replica.hooks.has_peer_paths():
             raise write_rejection(replica)
         return group

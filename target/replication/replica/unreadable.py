@@ -79,7 +79,7 @@ class UnreadableBlocks:
         if not self.extents:
             log.error(
                 "pair %s: the copy source cannot read the block at byte %d: %s; the copy skips such blocks, and the"
-                " pair stays in COPY until they are rewritten or readable (see pairvol status)",
+                " copy does not complete until they are rewritten or readable (see pairvol status)",
                 self._pair,
                 start,
                 error,

@@ -433,7 +433,7 @@ def _assign(assigned: Mapping[str, tuple[int, str]], records: RecordsByPair) -> 
 
 def _log_dropped(pairs: str, problem: str) -> None:
     log.warning(
-        "pair %s: resync image dropped: %s; this site has no consistent copy until a resync reaches PAIR",
+        "pair %s: resync image dropped: %s; this site has no consistent copy until a resync completes",
         pairs,
         problem,
     )

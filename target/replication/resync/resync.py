@@ -160,7 +160,7 @@ class Resync:
                     return
             except VolumeError as error:
                 # Or the pair would stay in COPY with no copy running.
-                await replica.suspend(f"cannot save the state PAIR: {error}")
+                await replica.suspend(f"cannot save the state 'in sync': {error}")
                 return
             await self._send_state(value.epoch, PairState.PAIR)
         self._on_copy_done(value)
@@ -175,7 +175,7 @@ class Resync:
         except LinkDown:
             return  # the link-loss handler suspends the pair
         if reply.flags != Answer.DONE:
-            await replica.suspend(f"{replica.sites.peer} rejected the change to {state.name} ({reply.answer_name})")
+            await replica.suspend(f"{replica.sites.peer} rejected the change to {state.label!r} ({reply.answer_name})")
 
 
 def _is_s_vol_current(p_vol: Replica) -> bool:

@@ -49,7 +49,7 @@ log = logging.getLogger("pairvol.witness")
 
 _KEY_IDENTITY_DIGITS = 12
 """The length of each identity in a register's key. A tiebreak of many pairs sends each key three times."""
-_UNTRUSTED_MESSAGE = "%s; it is not used until all stretched pairs are connected"
+_UNTRUSTED_MESSAGE = "%s; it is not used until all active/active volumes are connected"
 _MISMATCH_MESSAGE = "%s uses a different witness; configure the same endpoints on both arrays"
 _UNVERIFIED_MESSAGE = "the endpoints have changed; the witness is not used until %s is connected and uses it too"
 

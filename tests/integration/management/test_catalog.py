@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 HOST, RETIRED = "iqn.2026-11.org.example:node1", "iqn.2026-11.org.example:retired"
 DATA = b"d" * 512
-SHOP = {"mode": "stretched", "group": "shop"}
+SHOP = {"mode": "active/active", "group": "shop"}
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ async def is_healthy(site: ManagedSite) -> bool:
 async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(sites: ManagedSites) -> None:
     berlin, paris, backup = sites.berlin, sites.paris, sites.directory / "backup"
     await berlin.manage("volume add", name="old", size="1MiB", **SHOP)
-    await paris.manage("volume add", name="kept", size="1MiB", mode="replicated")
+    await paris.manage("volume add", name="kept", size="1MiB", mode="active/passive")
     await berlin.manage("host add", name=RETIRED, groups=["shop"])
     await paris.stop()
     shutil.copytree(paris.state, backup, ignore=shutil.ignore_patterns("*.sock"))
@@ -109,13 +109,13 @@ async def test_volume_changes_its_mode_and_group_with_its_data_hosts_and_lun(sit
     await berlin.manage("host add", name=HOST, volumes=["mail"])
     await write(berlin, 7)
     wwid = (await describe(berlin, "wwid"))["mail"][0]
-    lun = (await berlin.manage("volume set", name="mail", mode="replicated"))["lun"]
+    lun = (await berlin.manage("volume set", name="mail", mode="active/passive"))["lun"]
     assert lun != 7 and await list_hosts(paris) == {HOST: ["mail"]}
     with pytest.raises(UserError, match="the replica of mail at paris is overwritten"):
         await paris.manage("volume set", name="mail", **SHOP)
     assert (await paris.manage("volume set", name="mail", force=True, **SHOP))["is_protected"]
     for site in (berlin, paris):
-        assert (await describe(site, "lun", "wwid", "mode", "group"))["mail"] == (lun, wwid, "stretched", "shop")
+        assert (await describe(site, "lun", "wwid", "mode", "group"))["mail"] == (lun, wwid, "active/active", "shop")
         assert (site.state / "mail.img").read_bytes().startswith(DATA) and await list_hosts(site) == {HOST: ["mail"]}
 
     with pytest.raises(UserError, match="not the primary replica"):
@@ -344,7 +344,7 @@ async def test_volume_leaves_the_group_of_a_snapshot_only_with_force(sites: Mana
 
 async def test_file_of_a_former_p_vol_does_not_share_the_wwid_that_the_survivor_has_kept(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
-    wwid = (await berlin.manage("volume add", name="mail", size="1MiB", mode="replicated"))["wwid"]
+    wwid = (await berlin.manage("volume add", name="mail", size="1MiB", mode="active/passive"))["wwid"]
     await berlin.stop()
     await paris.cli("takeover", "mail", "--force", "--yes-i-know", "mail")
     await paris.manage("volume set", name="mail", mode="local", force=True)
@@ -393,7 +393,7 @@ async def test_local_volume_is_replicated_only_without_live_registrants_and_with
 async def test_group_cannot_have_the_name_of_a_local_volume_at_the_peer(sites: ManagedSites) -> None:
     await sites.paris.manage("volume add", name="mail", size="1MiB")
     with pytest.raises(UserError, match="--group mail is the name of a volume outside that group"):
-        await sites.berlin.manage("volume add", name="spool", size="1MiB", mode="stretched", group="mail")
+        await sites.berlin.manage("volume add", name="spool", size="1MiB", mode="active/active", group="mail")
 
 
 async def test_plan_for_active_passive_says_that_the_hosts_of_the_s_vol_lose_their_paths(sites: ManagedSites) -> None:
@@ -401,7 +401,7 @@ async def test_plan_for_active_passive_says_that_the_hosts_of_the_s_vol_lose_the
     session = await IscsiSession.connect(*sites.paris.address, sites.paris.iqn, HOST)
     await execute_with_ua_retry(session, 0, write_cdb(0, 1), DATA, 0, TIMEOUT_SECONDS)
     with pytest.raises(UserError, match=f"{HOST} loses its paths to the replica of db at paris as long as"):
-        await sites.berlin.manage("volume set", name="db", mode="replicated")
+        await sites.berlin.manage("volume set", name="db", mode="active/passive")
     await session.logout()
 
 
@@ -499,4 +499,4 @@ async def test_volume_does_not_become_local_during_an_undecided_tiebreak(sites: 
     await sites.paris.kill()
     with pytest.raises(UserError, match="paris is not connected and may still take over volume db"):
         await berlin.manage("volume set", name="db", mode="local", force=True)
-    assert await describe(berlin, "mode") == {"db": ("stretched",)}
+    assert await describe(berlin, "mode") == {"db": ("active/active",)}

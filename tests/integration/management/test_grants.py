@@ -53,7 +53,7 @@ async def test_revoked_token_is_refused(tmp_path: Path) -> None:
 async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
     async with ManagedSites(tmp_path) as sites:
         berlin, paris = sites.berlin, sites.paris
-        await berlin.manage("volume add", name="db", size="1MiB", mode="stretched")
+        await berlin.manage("volume add", name="db", size="1MiB", mode="active/active")
         await berlin.manage("host add", name=HOST, volumes=["db"])
         await paris.cli("snapshot", "create", "db", "night")
         await paris.manage("snapshot export", name="db", snapshot="night", host=HOST, force=True)
@@ -103,7 +103,7 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
 ) -> None:
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         restored, current, backup = sites[restored_site], sites[current_site], tmp_path / "backup"
-        await restored.manage("volume add", name="db", size="1MiB", mode="replicated")
+        await restored.manage("volume add", name="db", size="1MiB", mode="active/passive")
         await restored.stop()
         shutil.copytree(restored.state, backup)
         await restored.start()

@@ -49,7 +49,7 @@ DB, ARCHIVE = 0, 1  # LUNs
 async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
     """Two sites with the stretched volume db, which ``HOST`` may use."""
     async with ManagedSites(tmp_path) as sites:
-        await sites.berlin.manage("volume add", name="db", size="4MiB", mode="stretched", group="shop")
+        await sites.berlin.manage("volume add", name="db", size="4MiB", mode="active/active", group="shop")
         await sites.berlin.manage("host add", name=HOST, volumes=["db"], near="berlin")
         await until_protected(sites.berlin, sites.paris)
         yield sites
@@ -106,7 +106,7 @@ async def issue_token(survivor: ManagedSite, lost: str) -> str:
 @pytest.mark.parametrize(("kept", "lost"), [("berlin", "paris"), ("paris", "berlin")])
 async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSites, kept: str, lost: str) -> None:
     survivor, old = sites[kept], sites[lost]
-    await old.manage("volume add", name="archive", size="1MiB", mode="replicated")
+    await old.manage("volume add", name="archive", size="1MiB", mode="active/passive")
     await survivor.manage("volume add", name="scratch", size="1MiB")
     session = await log_in(survivor, survivor)
     await reserve(session)
@@ -183,7 +183,7 @@ async def test_token_ends_if_the_lost_site_has_returned(sites: ManagedSites) -> 
 
 async def test_site_is_replaced_while_a_volume_of_the_survivor_is_dead(sites: ManagedSites) -> None:
     berlin = sites.berlin
-    await berlin.manage("volume add", name="archive", size="1MiB", mode="replicated")
+    await berlin.manage("volume add", name="archive", size="1MiB", mode="active/passive")
     await sites.paris.stop()
     earlier = await issue_token(berlin, "paris")
     await berlin.stop()
@@ -203,7 +203,7 @@ async def test_site_is_replaced_while_a_volume_of_the_survivor_is_dead(sites: Ma
 async def test_replaced_machine_does_not_serve_its_p_vol(tmp_path: Path, informant: str) -> None:
     async with ManagedSites(tmp_path, has_witness=informant == "witness") as sites:
         berlin, old = sites.berlin, sites.paris
-        await old.manage("volume add", name="db", size="1MiB", mode="replicated")
+        await old.manage("volume add", name="db", size="1MiB", mode="active/passive")
         secret = (old.state / "secrets/admin.chap").read_bytes()
         await old.stop()
         await berlin.cli("takeover", "db", "--force", "--yes-i-know", "db")
@@ -221,7 +221,7 @@ async def test_replaced_machine_does_not_serve_its_p_vol(tmp_path: Path, informa
 async def test_replica_that_is_offline_when_its_machine_learns_of_the_replacement_stays_unused(tmp_path: Path) -> None:
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         berlin, old = sites.berlin, sites.paris
-        await old.manage("volume add", name="db", size="1MiB", mode="replicated")
+        await old.manage("volume add", name="db", size="1MiB", mode="active/passive")
         await old.stop()
         await berlin.cli("takeover", "db", "--force", "--yes-i-know", "db")
         await sites.new_machine("paris").join(await issue_token(berlin, "paris"))
@@ -297,7 +297,7 @@ async def test_removed_site_is_locked_out_and_another_can_join(
     await new.start()
     await new.until_linked()
     assert "address already in use" not in survivor.log
-    await survivor.manage("volume set", name="db", mode="stretched")
+    await survivor.manage("volume set", name="db", mode="active/active")
     await until_protected(survivor, new)
     assert (new.state / "db.img").read_bytes().startswith(b"x" * 512)
 

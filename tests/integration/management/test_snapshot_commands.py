@@ -103,7 +103,7 @@ async def until_protected(sites: ManagedSites) -> None:
 
 async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
-    await add_group(sites, "stretched")
+    await add_group(sites, "active/active")
     created = await berlin.cli("snapshot", "create", "shop", "one", "--site", "paris")
     assert created.output == "snapshot one of shop created at paris: db, logs\n"
     await fill(berlin, b"b")
@@ -149,7 +149,7 @@ async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(
 
 async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never_served(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
-    await add_group(sites, "replicated")
+    await add_group(sites, "active/passive")
     await paris.manage("snapshot create", name="shop", snapshot="one")
     await fill(berlin, b"b")
     await berlin.manage("snapshot create", name="shop", snapshot="two")
@@ -178,7 +178,7 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
 
 async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSites) -> None:
     berlin = sites.berlin
-    await berlin.manage("volume add", name="shop", size="8M", mode="replicated", quorum=True)
+    await berlin.manage("volume add", name="shop", size="8M", mode="active/passive", quorum=True)
     if (await berlin.status(0)).state is PairState.PAIR:
         await berlin.cli("split", "shop")
     await berlin.manage("snapshot create", name="shop", snapshot="one")
@@ -188,7 +188,7 @@ async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSi
 
 
 async def test_command_suggested_by_the_peer_names_its_site(sites: ManagedSites) -> None:
-    await add_group(sites, "replicated")
+    await add_group(sites, "active/passive")
     at_paris = {"name": "shop", "snapshot": "one", "site": "paris"}
     await sites.berlin.manage("snapshot create", **at_paris)
     await sites.berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
@@ -199,7 +199,7 @@ async def test_command_suggested_by_the_peer_names_its_site(sites: ManagedSites)
 
 async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
-    await add_group(sites, "replicated")
+    await add_group(sites, "active/passive")
     await berlin.manage("snapshot create", name="shop", snapshot="one")
     for verb, arguments, expected in (
         ("create", {"name": "shpo"}, "berlin serves no volume, pair or group shpo.*did you mean shop"),

@@ -25,7 +25,7 @@ from tests.support.pair_reservations import REGISTER, equal_tables
 
 KILLS = int(os.environ.get("PAIRVOL_VOLUME_KILLS", "2"))
 CONCURRENT_ADDS = int(os.environ.get("PAIRVOL_VOLUME_ADDS", "8"))
-SHOP = {"mode": "stretched", "group": "shop"}
+SHOP = {"mode": "active/active", "group": "shop"}
 DATA = b"d" * BLOCK
 
 
@@ -118,13 +118,13 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     volumes = await list_volumes(a), await list_volumes(b)
     refusals: list[tuple[str, JsonObject, str]] = [
         ("both", SHOP, "has data at both"),
-        ("new", {"mode": "replicated", "group": "shop"}, "group shop consists of stretched volumes"),
+        ("new", {"mode": "active/passive", "group": "shop"}, "group shop consists of active/active volumes"),
         ("new", SHOP | {"lun": 6}, "--lun 6 belongs to volume both"),
         ("new", SHOP | {"peer_file": str(b.config)}, r"must be a new \*.img file"),
         ("new", SHOP | {"peer_file": str(tmp_path / "new.img")}, "in a directory that already holds volumes"),
         ("new", SHOP | {"file": str(tmp_path / "missing" / "new.img")}, "missing"),
         ("../new", {}, "is not a name"),
-        ("new", {"mode": "stretched", "group": ""}, "--group: '' is not a name"),
+        ("new", {"mode": "active/active", "group": ""}, "--group: '' is not a name"),
     ]
     for name, options, message in refusals:
         with pytest.raises(UserError, match=message):
@@ -138,7 +138,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     assert "both" in await list_volumes(b)
 
     started = time.monotonic()
-    assert (await add(b, "huge", "10T", mode="stretched"))["state"] == "PAIR"
+    assert (await add(b, "huge", "10T", mode="active/active"))["state"] == "PAIR"
     print(f"a thin pair of 10 TiB took {time.monotonic() - started:.1f} s")
 
     drop_in = DropInStore(a.state).read_all()["volume-db"]
@@ -150,7 +150,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     await add(b, "db", **SHOP)
     assert (await a.read(0, 0)).data_in == DATA
 
-    assert (await add(b, "plain", mode="replicated", fence="data"))["warning"] == ""
+    assert (await add(b, "plain", mode="active/passive", fence="data"))["warning"] == ""
     assert (await b.write((await list_volumes(b))["plain"]["lun"], 0, DATA)).status == 0
     assert (await local_cli(b.state, "delete", "plain")).status == 0
     for array in (a, b):
@@ -161,7 +161,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     with pytest.raises(
         UserError, match=r"has data at both .* run pairvol cci paircreate plain --overwrite at the site"
     ):
-        await add(b, "plain", mode="replicated", fence="data")
+        await add(b, "plain", mode="active/passive", fence="data")
     await b.stop()
     with pytest.raises(UserError, match="not connected, so nothing was changed"):
         await add(a, "new", **SHOP)

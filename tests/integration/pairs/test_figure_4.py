@@ -59,7 +59,7 @@ async def pair_in_state(directory: Path, role: str, state: str) -> AsyncIterator
             await arrays.cut()  # the link stays down, to prevent an automatic resync
             await own.until(0, PairState.PSUE)
         status = await own.status(0)
-        assert (status.role.label, status.state.name) == (role, state)
+        assert (status.role.cci_label, status.state.name) == (role, state)
         yield own
 
 
@@ -88,7 +88,7 @@ async def test_resync_and_swap_resync_end_as_in_figure_4(
         assert refused.value.refusal is not None
         assert (refused.value.refusal.sense_key, refused.value.refusal.asc_ascq) == answer
         status = await own.status(0)
-        assert (status.role.label, status.state.name, status.epoch) == (role, state, before)
+        assert (status.role.cci_label, status.state.name, status.epoch) == (role, state, before)
 
 
 @pytest.mark.parametrize("first", ["P-VOL", "S-VOL", "both at once"])

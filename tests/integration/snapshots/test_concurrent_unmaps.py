@@ -46,7 +46,7 @@ async def test_concurrent_unmaps_keep_the_pair_in_sync_and_the_snapshots_right(t
     starts = [sum(EXTENT_MIB[:index]) for index in range(len(EXTENT_MIB))]
     async with ManagedSites(tmp_path) as sites:
         arrays, near = (sites.berlin, sites.paris), sites[host_site]
-        await sites.berlin.manage("volume add", name="db", size=f"{VOLUME_MIB}MiB", mode="stretched")
+        await sites.berlin.manage("volume add", name="db", size=f"{VOLUME_MIB}MiB", mode="active/active")
         await near.manage("host add", name=HOST, volumes=["db"], chap=False)
         await near.manage("host add", name=BACKUP, chap=False)
         with closing(await IscsiSession.connect(*near.address, near.iqn, HOST)) as host:

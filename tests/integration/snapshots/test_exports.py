@@ -278,7 +278,7 @@ async def test_stretched_pair_is_backed_up_at_the_s_vol_under_writes(
 
     async with ManagedSites(tmp_path) as sites:
         berlin, names = sites.berlin, {"name": "db", "snapshot": "nightly", "site": "paris"}
-        await berlin.manage("volume add", name="db", size="1GiB", mode="stretched")
+        await berlin.manage("volume add", name="db", size="1GiB", mode="active/active")
         await berlin.manage("host add", name=BACKUP, chap=False)
         session = await berlin.admin_session()
         writer = asyncio.create_task(write_forever(DiskUser(session)))

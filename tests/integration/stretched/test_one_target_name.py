@@ -42,7 +42,7 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
     berlin, paris = both = sites.berlin, sites.paris
     berlin.options = replace(berlin.options, target_name=TARGET)
     async with sites:
-        await berlin.manage("volume add", name="db", size="1MiB", mode="stretched")
+        await berlin.manage("volume add", name="db", size="1MiB", mode="active/active")
         for site, host in HOSTS.items():
             await berlin.cli("host", "add", host, "--volume", "db", "--near", site, "--no-chap")
         portals = [f"{site.address[0]}:{site.address[1]},{tag}" for tag, site in enumerate(both, 1)]

@@ -64,7 +64,7 @@ async def _run_volchk(session: IscsiSession, args: argparse.Namespace) -> int:
         status = unit.status
         state = f"[status = {state_label(status.role, status.state)} fence = {status.fence.name}]"
         print(
-            f"pairvolchk : {status.pair_name} : Volstat is {status.role.label}."
+            f"pairvolchk : {status.pair_name} : Volstat is {status.role.cci_label}."
             + (state if status.state is not PairState.SMPL else "")
         )
     return exit_code

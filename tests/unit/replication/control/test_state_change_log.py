@@ -19,7 +19,7 @@ def logged_changes(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Return the logged changes without the pair's name, and check that each has a cause and a real change."""
     changes = [message.partition(": ")[2] for message in caplog.messages if " -> " in message]
     for change in changes:
-        assert re.fullmatch(r".+ -> \S+( at array \S+)?: \w.+", change)
+        assert re.fullmatch(r".+ -> [\w .:-]+( at array \S+)?: \w.+", change)
         assert not re.search(r"(?:^| )(\S+) -> \1[,:]", change)
     return changes
 
@@ -34,12 +34,12 @@ async def test_operations_and_faults_are_logged_with_their_causes(caplog: pytest
         await pair.a.do(PairVerb.DELETE, force=True)
     changes = logged_changes(caplog)
     assert {
-        "SMPL -> COPY, role SMPL -> P-VOL, epoch 0 -> 1: the pair was created",
-        "COPY -> PAIR, data INCONSISTENT -> UP_TO_DATE: the copy is complete",
-        "PAIR -> PSUS, epoch 1 -> 2: the pair was split",
-        "PSUS -> COPY, role P-VOL -> S-VOL, epoch 2 -> 3: swap resync from the S-VOL",
-        "PAIR -> PSUE: a test fault; mirroring is suspended",
-        "PSUE -> SMPL, role P-VOL -> SMPL, epoch 3 -> 4: the pair was deleted",
+        "not paired -> copying, role none -> primary, epoch 0 -> 1: the pair was created",
+        "copying -> in sync, data INCONSISTENT -> UP_TO_DATE: the copy is complete",
+        "in sync -> split, epoch 1 -> 2: the pair was split",
+        "split -> copying, role primary -> secondary, epoch 2 -> 3: swap resync from the secondary",
+        "in sync -> suspended: a test fault; mirroring is suspended",
+        "suspended -> not paired, role primary -> none, epoch 3 -> 4: the pair was deleted",
     } <= set(changes), changes
 
 
@@ -50,7 +50,7 @@ async def test_new_arbiter_and_owner_are_logged_without_a_pair_state(caplog: pyt
     text = "\n".join(logged_changes(caplog))
     assert re.search(r"(?m)^arbiter none -> witness, epoch 1 -> 2: the arrays agreed on a new witness register", text)
     assert re.search(r"(?m)^owner none -> \S+ at array \S+: a host won the quorum volume", text)
-    assert re.search(r"(?m)^arbiter witness -> P-VOL, epoch 2 -> 3: the witness is not usable", text)
+    assert re.search(r"(?m)^arbiter witness -> primary, epoch 2 -> 3: the witness is not usable", text)
 
 
 async def test_failover_is_logged_as_automatic_takeover(caplog: pytest.LogCaptureFixture) -> None:
@@ -58,5 +58,6 @@ async def test_failover_is_logged_as_automatic_takeover(caplog: pytest.LogCaptur
         await pair.a.crash()
         assert await write(pair.b, 1, "after")
         serial = pair.b.identity.serial
-    expected = "PAIR -> PSUE, role S-VOL -> P-VOL, arbiter witness -> none, epoch 2 -> 3: automatic takeover by array"
+    expected = "in sync -> suspended, role secondary -> primary, arbiter witness -> none, epoch 2 -> 3:"
+    expected += " automatic takeover by array"
     assert f"{expected} {serial}" in logged_changes(caplog)

@@ -85,7 +85,7 @@ def test_refusals_are_vendor_specific_and_not_ready_if_transient(refusal: Refusa
 def test_wire_values_of_roles_states_and_verbs_are_stable() -> None:
     assert [(role.name, role.value) for role in PairRole] == [("SMPL", 0), ("P_VOL", 1), ("S_VOL", 2)]
     assert [state.name for state in sorted(PairState)] == ["SMPL", "COPY", "PAIR", "PSUS", "PSUE"]
-    assert [role.label for role in PairRole] == ["SMPL", "P-VOL", "S-VOL"]
+    assert [role.cci_label for role in PairRole] == ["SMPL", "P-VOL", "S-VOL"]
     assert {verb.name for verb in PairOut} - {"WITHDRAW", "VERIFY", "SET_COPY_RATE", "SET_FAULTS", "ACTIVATE"} <= {
         verb.name for verb in PairVerb
     }
