@@ -117,7 +117,7 @@ class Sites:
     ) -> AsyncIterator[Self]:
         """Start the sites, and wait for their link, which is delayed if ``is_distant``. The pairs are in SMPL.
 
-        The witness is the embedded one unless ``has_etcd``.
+        The witness is the built-in one unless ``has_etcd``.
         """
         directory.mkdir(parents=True, exist_ok=True)
         for site, serial in SERIALS.items():

@@ -61,9 +61,12 @@ def _arguments() -> argparse.ArgumentParser:
     )
     parser.add_argument("--seed", type=int, help="seed for the jitter (default: random, and printed)")
     parser.add_argument("--first", choices=["a", "b"], help="give this site's host a head start in every race")
-    for option, kinds, role in (("--broker", BrokerKind, "MQTT broker"), ("--witness", WitnessKind, "witness")):
-        choices = [kind.value for kind in kinds]
-        parser.add_argument(option, choices=choices, default="embedded", help=f"the {role} (default: %(default)s)")
+    for option, default, role in (
+        ("--broker", BrokerKind.EMBEDDED, "MQTT broker"),
+        ("--witness", WitnessKind.BUILT_IN, "witness"),
+    ):
+        choices = [kind.value for kind in type(default)]
+        parser.add_argument(option, choices=choices, default=default.value, help=f"the {role} (default: %(default)s)")
     parser.add_argument(
         "--json",
         metavar="FILE",

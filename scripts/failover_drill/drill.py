@@ -46,7 +46,7 @@ class Options:
     seed: int = 0
     first: Site | None = None
     broker: BrokerKind = BrokerKind.EMBEDDED
-    witness: WitnessKind = WitnessKind.EMBEDDED
+    witness: WitnessKind = WitnessKind.BUILT_IN
     shims: bool = True
     site_loss: bool = True
     watch: bool = False

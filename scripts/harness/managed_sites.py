@@ -108,7 +108,7 @@ class ManagedSite(Array):
 class ManagedSites:
     """The sites ``berlin`` and ``paris`` on loopback, with link TLS and no volumes. ``async with`` runs them.
 
-    berlin has the lower serial number. ``witness`` is the embedded witness, which runs only if ``has_witness``.
+    berlin has the lower serial number. ``witness`` is the built-in witness, which runs only if ``has_witness``.
     """
 
     def __init__(self, directory: Path, *, has_witness: bool = True) -> None:

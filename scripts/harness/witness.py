@@ -1,6 +1,7 @@
-"""The witness of a stretched pair as a child process on loopback: the embedded witness, or one etcd member."""
+"""The witness of a stretched pair as a child process on loopback: the built-in witness, or one etcd member."""
 
 import shutil
+import ssl
 import sys
 from enum import StrEnum
 from pathlib import Path
@@ -8,19 +9,24 @@ from typing import Self
 
 from scripts.harness.processes import ChildProcess, free_port
 from scripts.harness.waiting import wait_until
+from storage_model.options.secret import Secret
 from target.faults.proxy import LinkProxy
+from target.management.setup.witness_service import IDENTITY_FILE, WitnessDirectory
 from target.replication.witness.etcd import Etcd
+from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, StoreUnreachable
+from target.replication.witness.server import USER
+from target.state.drop_in_store import SECRETS_DIRECTORY
 
 _DATA_DIRECTORY = "witness"
 """The subdirectory in which either kind of witness persists its keys."""
-ETCD_MISSING = "--witness etcd: etcd is not installed; install it (Debian: etcd-server) or use --witness embedded"
+ETCD_MISSING = "--witness etcd: etcd is not installed; install it (Debian: etcd-server) or use --witness built-in"
 
 
 class WitnessKind(StrEnum):
     """The program that acts as the witness."""
 
-    EMBEDDED = "embedded"
+    BUILT_IN = "built-in"
     ETCD = "etcd"
 
 
@@ -30,14 +36,15 @@ def installed_etcd() -> str | None:
 
 
 class WitnessProcess:
-    """The embedded witness. ``paths`` has one proxy for each array. ``async with`` starts and stops it."""
+    """``pairvol witness serve --insecure``. ``paths`` has one proxy for each array. ``async with`` runs it."""
 
     def __init__(self, directory: Path) -> None:
         self.paths = LinkProxy(), LinkProxy()
         self.port = free_port()
         self._directory = directory
-        options = [f"--listen=127.0.0.1:{self.port}", f"--data-dir={directory / _DATA_DIRECTORY}"]
-        self._command = [sys.executable, "-m", "target.replication.witness.embedded", *options]
+        self.state = directory / _DATA_DIRECTORY
+        options = "--address=127.0.0.1", f"--port={self.port}", f"--state-dir={self.state}", "--insecure"
+        self._command = [sys.executable, "-m", "target", "witness", "serve", *options]
         self._process: ChildProcess | None = None
 
     async def __aenter__(self) -> Self:
@@ -50,6 +57,11 @@ class WitnessProcess:
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
 
     @property
     def direct_url(self) -> str:
@@ -90,14 +102,14 @@ class WitnessProcess:
         """Kill the process, copy its data directory for :meth:`restore`, and restart it."""
         await self.until_serving()
         await self.kill()
-        shutil.copytree(self._directory / _DATA_DIRECTORY, self._directory / "witness-backup")
+        shutil.copytree(self.state, self._directory / "witness-backup")
         await self.start()
 
     async def restore(self) -> None:
         """Restart the process with the keys that it had at :meth:`back_up`."""
         await self.kill()
-        shutil.rmtree(self._directory / _DATA_DIRECTORY)
-        shutil.copytree(self._directory / "witness-backup", self._directory / _DATA_DIRECTORY)
+        shutil.rmtree(self.state)
+        shutil.copytree(self._directory / "witness-backup", self.state)
         await self.start()
 
     async def stop(self) -> None:
@@ -105,6 +117,23 @@ class WitnessProcess:
         await self.kill()
         for path in self.paths:
             await path.close()
+
+
+class SecureWitnessProcess(WitnessProcess):
+    """``pairvol witness serve`` as in production, with TLS and a token."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._command.remove("--insecure")
+
+    @property
+    def token(self) -> str:
+        return WitnessDirectory(self.state).read_token().encode()
+
+    @property
+    def credentials(self) -> Credentials:
+        tls = ssl.create_default_context(cafile=self.state / SECRETS_DIRECTORY / IDENTITY_FILE)
+        return Credentials(tls, USER, Secret(WitnessDirectory(self.state).read_token().password.encode()))
 
 
 class EtcdProcess(WitnessProcess):
@@ -116,7 +145,7 @@ class EtcdProcess(WitnessProcess):
         peer = f"http://127.0.0.1:{free_port()}"  # etcd requires a peer URL even without peers
         self._command = [
             installed_etcd() or "etcd",
-            f"--data-dir={directory / _DATA_DIRECTORY}",
+            f"--data-dir={self.state}",
             f"--listen-client-urls={client}",
             f"--advertise-client-urls={client}",
             f"--listen-peer-urls={peer}",

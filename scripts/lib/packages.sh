@@ -12,7 +12,8 @@ nbdkit nbdkit NBD volumes
 qemu-img qemu-utils QEMU's iSCSI initiator, and the replicating peer of the benchmarks
 /usr/lib/*/qemu/block-iscsi.so qemu-block-extra QEMU's iSCSI initiator
 mosquitto mosquitto MQTT events with a real broker
-etcd etcd-server the witness of stretched pairs
+etcd etcd-server etcd as the witness
+strace strace failing flushes at the witness
 /usr/lib/python3/dist-packages/rbd.*.so python3-rbd Ceph volumes
 /usr/lib/python3/dist-packages/rados.*.so python3-rados Ceph volumes
 /usr/lib/python3/dist-packages/nbd.py python3-libnbd NBD volumes

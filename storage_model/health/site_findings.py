@@ -150,7 +150,7 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             found.setdefault((kind, text, detail), {})[site.name] = since
     link = sites[0].link
     order = f", after {link.peer_name} has returned or been replaced" if link is not None and not link.is_up else ""
-    replace_witness = Fix(f"If the witness is lost for good{order}", "pairvol witness set URL")
+    replace_witness = Fix(f"If the witness is lost for good{order}", "pairvol witness set TOKEN")
     for (kind, text, detail), times in found.items():
         only_at = next(iter(times)) if len(times) < len(sites) else ""
         yield Finding(

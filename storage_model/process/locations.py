@@ -21,6 +21,13 @@ def default_state_dir() -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "pairvol")
 
 
+def default_witness_dir() -> Path:
+    """Return $PAIRVOL_STATE_DIR/witness, else /var/lib/pairvol-witness for root, else one in ~/.local/state."""
+    if os.environ.get("PAIRVOL_STATE_DIR"):
+        return default_state_dir() / "witness"
+    return default_state_dir().with_name("pairvol-witness")
+
+
 @contextmanager
 def short_socket_path(path: str | Path) -> Iterator[str]:
     """Yield an alias of ``path`` that fits in the 108 bytes of a Unix socket address. Raises OSError."""

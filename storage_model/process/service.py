@@ -35,6 +35,11 @@ def configure_logging(level: str) -> None:
     logging.basicConfig(level=level.upper(), handlers=[handler])
 
 
+def is_service() -> bool:
+    """Return whether this process runs as a systemd service, whose standard output is a log."""
+    return _is_journal(1) or bool(os.environ.get("NOTIFY_SOCKET"))
+
+
 def _is_journal(descriptor: int) -> bool:
     """Return whether the descriptor is connected to the journal ($JOURNAL_STREAM in systemd.exec(5))."""
     try:

@@ -1,4 +1,4 @@
-"""The ``[witness]`` section: the etcd cluster that decides which array takes over a stretched pair."""
+"""The ``[witness]`` section: the built-in witness or etcd cluster that decides which array takes over."""
 
 from typing import Annotated
 from urllib.parse import urlsplit

@@ -7,7 +7,7 @@ An array runs in a thread of the test process, starts in milliseconds and needs 
 - ``iscsi_array_factory``: a function that starts arrays with other volumes, ports, CHAP or login keys.
 - ``array_pair``: an :class:`ArrayPair`, two sites with synchronous replication.
 - ``stretched_pair``: a :class:`StretchedPair`, two sites with an active/active volume and automatic failover.
-- ``witness_url``: the URL of an embedded witness.
+- ``witness_url``: the URL of a built-in witness.
 
 Example::
 
@@ -122,6 +122,6 @@ def stretched_pair(tmp_path: Path) -> Iterator[StretchedPair]:
 
 @pytest.fixture
 def witness_url(tmp_path: Path) -> Iterator[str]:
-    """The URL of an empty embedded witness, for ``endpoints`` in the ``[witness]`` section of both arrays."""
+    """The URL of an empty built-in witness without TLS, for ``endpoints`` in ``[witness]`` at both arrays."""
     with running_witness(tmp_path / "witness") as url:
         yield url

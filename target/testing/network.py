@@ -10,7 +10,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.process.loop_thread import LoopThread
 from target.faults.proxy import CutMode, LinkProxy
-from target.replication.witness.embedded import EmbeddedWitness
+from target.replication.witness.server import WitnessServer
 
 MAX_DELAY_SECONDS = 60.0
 
@@ -73,11 +73,11 @@ class Link:
 
 
 class Witness:
-    """A running embedded witness at ``url``, which persists its keys in ``directory``. Raises UserError."""
+    """The built-in witness at ``url``, without TLS. It persists its keys in ``directory``. Raises UserError."""
 
     def __init__(self, directory: Path) -> None:
         with ExitStack() as stack:
-            self._server = EmbeddedWitness(directory, stack.enter_context(reserve_port()))
+            self._server = WitnessServer(directory, stack.enter_context(reserve_port()))
             self._thread = LoopThread("witness")
             stack.callback(self._thread.stop)
             self.url = self._server.url
@@ -104,7 +104,7 @@ class Witness:
 
 @contextmanager
 def running_witness(directory: Path) -> Iterator[str]:
-    """Run the embedded witness in a thread, on a free port of 127.0.0.1, and yield its URL.
+    """Run the built-in witness in a thread, without TLS, on a free port of 127.0.0.1, and yield its URL.
 
     The keys are persisted in ``directory``. Raises UserError.
     """

@@ -28,11 +28,11 @@ async def test_io_is_linearizable_and_survives_faults(tmp_path: Path, require_to
 
 
 async def test_unknown_fault_is_a_usage_error() -> None:
-    status, output = await run_campaign("--witness", "embedded", "--fault", "earthquake")
+    status, output = await run_campaign("--witness", "built-in", "--fault", "earthquake")
     assert status == 2 and "earthquake" in output
 
 
 async def test_missing_etcd_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     status, output = await run_campaign()
-    assert status == 2 and "use --witness embedded" in output
+    assert status == 2 and "use --witness built-in" in output

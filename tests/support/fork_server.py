@@ -24,8 +24,11 @@ from typing import Any, BinaryIO
 
 from scripts.harness.processes import ROOT, ProcessFailed, die_with_parent
 
-_PROGRAMS = ("target.replication.witness.embedded",)
-_LOADED_ON_DEMAND = ("target.cli.check", "target.management.setup.commands", "target.replication.witness.etcd")
+_LOADED_ON_DEMAND = (
+    "target.cli.check",
+    "target.management.setup.command_line",
+    "target.management.setup.witness_service",
+)
 _MAX_REQUEST_BYTES = 1 << 18
 
 
@@ -150,10 +153,8 @@ def _import_programs() -> None:
     importlib.import_module("target.cli.array").import_deferred_modules()
     importlib.import_module("target.cli.main")
     importlib.import_module("target.cli.table").load_commands()
-    for name in _LOADED_ON_DEMAND + _PROGRAMS:
+    for name in _LOADED_ON_DEMAND:
         importlib.import_module(name)
-    for name in _PROGRAMS:
-        del sys.modules[name]  # each runs again as __main__
     gc.freeze()
     gc.enable()
 

@@ -1,4 +1,4 @@
-"""A fixture that runs a test with both the embedded witness and etcd, and the setup of etcd's users."""
+"""A fixture that runs a test with both the built-in witness and etcd, and the setup of etcd's users."""
 
 import base64
 import ssl
@@ -14,7 +14,7 @@ from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, StoreUnreachable
 
 
-@pytest.fixture(name="witness", params=["embedded", pytest.param("etcd", marks=pytest.mark.system)])
+@pytest.fixture(name="witness", params=["built-in", pytest.param("etcd", marks=pytest.mark.system)])
 async def each_witness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[WitnessProcess]:
     if request.param == "etcd":
         request.getfixturevalue("require_tool")("etcd")

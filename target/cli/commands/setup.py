@@ -15,15 +15,16 @@ from target.management.setup.options import LINK_PORT, WITNESS_OPTIONS
 
 _EPILOG = """\
 example:
-  a$ pairvol init berlin --address 192.0.2.1 --witness https://192.0.2.9:2379 --witness-ca ca.pem
-  b$ pairvol join paris --address 192.0.2.2 TOKEN
+  w$ pairvol witness serve --address 192.0.2.9
+  a$ pairvol init berlin --address 192.0.2.1 --witness WITNESS_TOKEN
+  b$ pairvol join paris --address 192.0.2.2 JOIN_TOKEN
   Then start pairvol serve at both sites, and continue with pairvol volume add and pairvol host add.
 
-Both commands can be repeated. A token works once, and expires after 24 hours.
+Both commands can be repeated. A join token works once, and expires after 24 hours.
 
 exit status:
   0  success; for join, also if the first site does not answer and the array will complete the join
-  2  invalid arguments, or a refused token or state directory
+  2  invalid arguments, or a refused token or state directory, or a witness that init cannot use
 """
 
 
@@ -38,7 +39,12 @@ def add_state_arguments(parser: argparse.ArgumentParser) -> None:
 def _add_init_arguments(parser: argparse.ArgumentParser) -> None:
     _add_site_arguments(parser)
     parser.add_argument("--target-name", metavar="IQN", help="one iSCSI target name for both sites (default: one each)")
-    parser.add_argument("--witness", action="append", metavar="URL", help="a member of an etcd cluster; repeatable")
+    parser.add_argument(
+        "--witness",
+        action="append",
+        metavar="TOKEN",
+        help="the token of pairvol witness serve (-: standard input), or the URL of each member of an etcd cluster",
+    )
     for key, (option, metavar, text) in WITNESS_OPTIONS.items():
         parser.add_argument(option, dest=key, metavar=metavar, help=text)
     add_state_arguments(parser)
@@ -64,14 +70,14 @@ def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--address", required=True, metavar="IP", help="the address at which hosts and the other site reach this one"
     )
-    parser.add_argument("--iscsi-port", type=_parse_port, metavar="N", help=f"default: {ISCSI_PORT}")
+    parser.add_argument("--iscsi-port", type=parse_port, metavar="N", help=f"default: {ISCSI_PORT}")
     parser.add_argument(
-        "--link-port", type=_parse_port, metavar="N", help=f"for replication and joins (default: {LINK_PORT})"
+        "--link-port", type=parse_port, metavar="N", help=f"for replication and joins (default: {LINK_PORT})"
     )
     parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra")
 
 
-def _parse_port(text: str) -> int:
+def parse_port(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 5 and 0 < int(text) <= 0xFFFF):
         raise argparse.ArgumentTypeError(f"{text!r} is not a port number (1 to 65535)")
     return int(text)
@@ -82,7 +88,7 @@ def _format_settings(result: JsonObject) -> Iterator[str]:
     yield f"  iSCSI    {result['portal']}, {result['iqn']}"
     yield f"  link     {result['link']}, TLS"
     if result.get("status") != "pending":
-        yield f"  witness  {', '.join(result['witness']) or 'none; automatic failover needs pairvol witness set URL'}"
+        yield f"  witness  {', '.join(result['witness']) or 'none; automatic failover needs pairvol witness set TOKEN'}"
     if result["http"]:
         password = f", password in {file}" if (file := result["http_password_file"]) else ""
         yield f"  web UI   http://{result['http']}/{password}"

@@ -1,21 +1,104 @@
-"""The commands ``pairvol witness set`` and ``remove``. [IO]"""
+"""The commands ``pairvol witness serve``, ``token``, ``set`` and ``remove``. [IO]"""
 
 import argparse
+import asyncio
+import os
+import shlex
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 from storage_model.options.secret import SecretSource
+from storage_model.process.locations import default_witness_dir
 from storage_model.process.secret_files import read_secret_file
+from storage_model.process.service import configure_logging, is_service
+from storage_model.process.standard_streams import print_checked
 from target.cli.client import array_command
+from target.cli.command import LocalCommand
+from target.cli.commands.setup import parse_port
+from target.management.setup.options import WITNESS_PORT
+from target.management.setup.token import WitnessToken
 
 _MAX_FILE_BYTES = 16 << 10
+_ETCD_OPTIONS = ("ca", "certificate", "private_key", "user", "password_file", "keep_credentials")
 
 
-def _add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("endpoints", nargs="+", metavar="URL", help="the members of one etcd cluster")
+def _add_state_dir(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--state-dir",
+        metavar="DIR",
+        help="default: /var/lib/pairvol-witness for root, else ~/.local/state/pairvol-witness",
+    )
+
+
+def _find_state_dir(args: argparse.Namespace) -> Path:
+    return Path(os.path.abspath(args.state_dir)) if args.state_dir else default_witness_dir()
+
+
+def _add_serve_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--address", metavar="IP", help="the address or host name at which both sites reach this machine; remembered"
+    )
+    parser.add_argument("--port", type=parse_port, metavar="N", help=f"default: {WITNESS_PORT}; remembered")
+    parser.add_argument("--listen", metavar="IP", help="the local address behind NAT (default: --address); remembered")
+    _add_state_dir(parser)
+    parser.add_argument("--insecure", action="store_true", help="for tests on loopback: no TLS and no token")
+
+
+def _serve(args: argparse.Namespace) -> int:
+    from target.management.setup.witness_service import WitnessDirectory, serve_insecurely  # slow to import
+
+    configure_logging("info")
+    path = _find_state_dir(args)
+    if args.insecure:
+        asyncio.run(serve_insecurely(path, args.listen or args.address or "127.0.0.1", args.port or WITNESS_PORT))
+        return 0
+    directory = WitnessDirectory(path)
+    token = directory.prepare(args.address, args.port, args.listen)
+    hint = f"To print its token, run: pairvol witness token --state-dir {shlex.quote(str(path))}"
+    text = hint if is_service() else _format_token(token)
+    asyncio.run(directory.serve(lambda: print_checked(f"The witness is running at {token.address}.", text)))
+    return 0
+
+
+def _format_token(token: WitnessToken) -> str:
+    return (
+        "Keep its token secret. If both sites are already set up, run this at one of them:\n"
+        f"  pairvol witness set {token.encode()}\n"
+        "Otherwise, run this at the first site, with its name and address:\n"
+        f"  pairvol init SITE --address IP --witness {token.encode()}"
+    )
+
+
+def _add_token_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--rotate",
+        action="store_true",
+        help="replace the token; there is no automatic failover until pairvol witness set gives it to the sites",
+    )
+    _add_state_dir(parser)
+
+
+def _print_token(args: argparse.Namespace) -> int:
+    from target.management.setup.witness_service import WitnessDirectory
+
+    directory = WitnessDirectory(_find_state_dir(args))
+    token = directory.rotate() if args.rotate else directory.read_token()
+    news = "rejects the old token. There is no automatic failover until the sites have the new one"
+    print(f"The witness at {token.address} {news}." if args.rotate else f"The witness is at {token.address}.")
+    print(_format_token(token))
+    return 0
+
+
+def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "endpoints",
+        nargs="+",
+        metavar="TOKEN",
+        help="the token of pairvol witness serve (-: standard input), or the URL of each member of an etcd cluster",
+    )
     parser.add_argument("--ca", metavar="FILE", help="the CA that signed etcd's certificate (default: the system's)")
-    parser.add_argument("--certificate", metavar="FILE", help="the client certificate for both sites")
+    parser.add_argument("--certificate", metavar="FILE", help="the client certificate of both sites for etcd")
     parser.add_argument("--private-key", metavar="FILE", help="its private key")
     parser.add_argument("--user", metavar="NAME", help="the etcd user")
     parser.add_argument("--password-file", metavar="FILE", help="the file with that user's password")
@@ -26,6 +109,12 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _build_request(args: argparse.Namespace) -> WitnessSettings:
     """Return the settings with the contents of their files, which the array's user may be unable to read."""
+    from target.management.setup.witness_access import find_token, resolve_token  # slow to import
+
+    if token := find_token(
+        args.endpoints, [f"--{key.replace('_', '-')}" for key in _ETCD_OPTIONS if getattr(args, key)]
+    ):
+        return resolve_token(token)
     if bool(args.certificate) != bool(args.private_key):
         raise UserError("--certificate and --private-key must be given together")
     if bool(args.user) != bool(args.password_file) and not args.keep_credentials:
@@ -72,6 +161,12 @@ def _format(result: WitnessResult) -> str:
 
 
 COMMANDS = [
-    array_command(WITNESS_SET, "replace the witness at both sites", _format, _add_arguments, _build_request),
+    LocalCommand(
+        "witness serve", "run the witness, at a third location, and print its token", _serve, _add_serve_arguments
+    ),
+    LocalCommand(
+        "witness token", "print or rotate the token, on the witness's machine", _print_token, _add_token_arguments
+    ),
+    array_command(WITNESS_SET, "replace the witness at both sites", _format, _add_set_arguments, _build_request),
     array_command(WITNESS_REMOVE, "remove the witness at both sites", _format),
 ]

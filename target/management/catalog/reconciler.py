@@ -61,7 +61,7 @@ _Work = Callable[[], Awaitable[bool | None]]
 
 
 def _list_overridden(catalog: Catalog) -> Iterator[OverriddenValue]:
-    commands = {ADMIN: "site rekey admin", WITNESS: "witness set URL"}
+    commands = {ADMIN: "site rekey admin", WITNESS: "witness set TOKEN"}
     for entry, text in catalog.overridden.items():
         command = commands.get(entry, f"host {'add' if entry in catalog.hosts else 'remove'} {entry}")
         yield OverriddenValue(entry, text, f"pairvol {command}")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.management.catalog_version import CatalogVersion
+from storage_model.management.witness import WitnessSettings
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.schema import Document
 from target.management.catalog.host_drop_in import HOSTS_DROP_IN, render_hosts
@@ -78,6 +79,13 @@ class Bundle:
             password = os.environb[os.fsencode(variable)]
             table["password_file"] = self.add_secret(_WITNESS_FILES["password_file"], password)
         self.drop_ins["witness"] = {"witness": table}
+
+    def add_built_in_witness(self, settings: WitnessSettings) -> None:
+        """Add ``[witness]`` with the settings that a witness token stands for."""
+        assert settings.ca and settings.password
+        contents = {"ca_file": settings.ca, "password_file": settings.password}
+        files = {key: self.add_secret(_WITNESS_FILES[key], text.encode()) for key, text in contents.items()}
+        self.drop_ins["witness"] = {"witness": {"endpoints": list(settings.endpoints), "user": settings.user, **files}}
 
 
 def build_bundle(

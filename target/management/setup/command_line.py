@@ -13,7 +13,6 @@ from storage_model.options.address import is_host, is_wildcard_address
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
 from target.configuration.config import check_iqn
-from target.configuration.credentials import load_witness_credentials
 from target.configuration.schema import Origin, parse_address, read_table
 from target.configuration.volumes import check_name
 from target.configuration.witness import WitnessConfig
@@ -21,6 +20,7 @@ from target.management.setup import commands
 from target.management.setup.bundle import Bundle
 from target.management.setup.options import WITNESS_OPTIONS
 from target.management.setup.token import JoinToken
+from target.management.setup.witness_access import check_built_in_witness, check_etcd, find_token, resolve_token
 
 
 def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
@@ -37,16 +37,20 @@ def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
 
 
 def _read_witness(args: argparse.Namespace) -> Bundle:
-    """Validate the witness options, and return the drop-in with copies of its files. Raises UserError."""
+    """Test the witness of the options, and return the drop-in with copies of its files. Raises UserError."""
     bundle = Bundle()
     table = {key: value for key in WITNESS_OPTIONS if (value := getattr(args, key)) is not None}
     if args.witness is None:
         if table:
             raise UserError(f"{WITNESS_OPTIONS[next(iter(table))][0]} requires --witness URL")
         return bundle
+    if token := find_token(args.witness, [WITNESS_OPTIONS[key][0] for key in table]):
+        bundle.add_built_in_witness(settings := resolve_token(token))
+        check_built_in_witness(token, settings)
+        return bundle
     table = {"endpoints": args.witness, **table}
     names = {"endpoints": "--witness"} | {key: option for key, (option, _, _) in WITNESS_OPTIONS.items()}
-    load_witness_credentials(read_table(WitnessConfig, table, Origin(option_names=names)))
+    check_etcd(read_table(WitnessConfig, table, Origin(option_names=names)))
     bundle.add_witness(table)
     return bundle
 

@@ -4,8 +4,6 @@ Each can be repeated after a crash. ``site.toml`` is the commit point: a directo
 """
 
 import asyncio
-import errno
-import socket
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -29,6 +27,7 @@ from target.management.setup.site_directory import (
     SetupRecord,
     SiteDirectory,
     admin_document,
+    check_is_local,
     digest,
     find_shared_target_name,
     generate_secret,
@@ -91,7 +90,7 @@ class _Site:
             raise UserError(
                 f"iSCSI and the link cannot share port {portal.port}", fix="choose another with --link-port"
             )
-        _check_is_local(options.host)
+        check_is_local(options.host)
         self.record = replace(self.record, listen=str(self.listen))
 
     def _check_owner(self, old: Document | None, name: str, serial: str | None) -> None:
@@ -137,7 +136,7 @@ class _Site:
 def init(state_dir: Path, options: SiteOptions, witness: Bundle) -> JsonObject:
     """Set up the first site, and issue a token unless a second site has joined. Raises UserError."""
     directory = SiteDirectory(state_dir)
-    _check_is_local(options.host)  # before the directory is created
+    check_is_local(options.host)  # before the directory is created
     with directory.try_lock() as is_stopped:
         site = _Site(directory, options, None, is_stopped=is_stopped)
         if site.link or not is_stopped:
@@ -178,7 +177,7 @@ async def join(
     if options.name == token.issuer:
         raise UserError(f"{token.issuer} is the site that issued the token", fix="give this site another name")
     directory = SiteDirectory(state_dir)
-    _check_is_local(options.host)
+    check_is_local(options.host)
     with directory.try_lock() as is_stopped:
         site = _Site(directory, replace(options, target_name=token.target_name), token.serial, is_stopped=is_stopped)
         if site.listen == token.address:
@@ -269,23 +268,11 @@ def _store(directory: SiteDirectory, bundle: Bundle) -> None:
 def _check_witness_unchanged(site: _Site, witness: Bundle) -> None:
     if not witness.drop_ins:
         return
-    endpoints = witness.drop_ins["witness"]["witness"]["endpoints"]
     has_same_files = all(site.directory.read_secret(name) == data for name, data in witness.list_secrets())
     if witness.drop_ins["witness"] != site.drop_ins.get("witness") or not has_same_files:
-        fix = f"run pairvol witness set {' '.join(endpoints)}" if site.link else "stop the array first"
+        fix = "run pairvol witness set" if site.link else "stop the array first"
         raise UserError(f"{site.document['array']['site']} has other witness settings", fix=f"to change them, {fix}")
 
 
 def _port_of(address: object, default: int) -> int:
     return split_address(address).port if isinstance(address, str) and address else default
-
-
-def _check_is_local(host: str) -> None:
-    """Raise UserError unless the array can listen on ``host``."""
-    try:
-        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.bind(address)
-    except OSError as error:
-        reason = "not an address of this machine" if error.errno == errno.EADDRNOTAVAIL else error.strerror
-        raise UserError(f"--address {host}: {reason}", fix="give an address that ip address shows") from None

@@ -1,9 +1,10 @@
 """The definitions that the ``pairvol`` argument parser needs, apart from the code that runs the commands."""
 
 LINK_PORT = 3262
+WITNESS_PORT = 3263
 WITNESS_OPTIONS = {
-    "ca_file": ("--witness-ca", "FILE", "the CA certificate of the witness (default: the system's CAs)"),
-    "certificate_file": ("--witness-certificate", "FILE", "a client certificate for the witness"),
+    "ca_file": ("--witness-ca", "FILE", "the CA certificate of etcd (default: the system's CAs)"),
+    "certificate_file": ("--witness-certificate", "FILE", "a client certificate for etcd"),
     "private_key_file": ("--witness-key", "FILE", "the private key of the client certificate"),
     "user": ("--witness-user", "NAME", "an etcd user"),
     "password_file": ("--witness-password-file", "FILE", "the password of the etcd user"),

@@ -1,8 +1,10 @@
 """The state directory of a site that ``pairvol init`` or ``pairvol join`` has set up. [IO]"""
 
+import errno
 import fcntl
 import os
 import secrets
+import socket
 import ssl
 import time
 from collections.abc import Iterable, Iterator
@@ -166,6 +168,19 @@ def is_certificate_for(certificate: str, serial: str) -> bool:
     except (ValueError, TypeError, ssl.SSLError):
         return False
     return certificate.count("-----BEGIN") == 1 and names_array(der, serial)
+
+
+def check_is_local(host: str, option: str = "--address") -> None:
+    """Raise UserError unless this machine can listen on ``host``."""
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+    except UnicodeError:
+        raise UserError(f"{option} {host}: not an address", fix="give an address that ip address shows") from None
+    except OSError as error:
+        reason = "not an address of this machine" if error.errno == errno.EADDRNOTAVAIL else error.strerror
+        raise UserError(f"{option} {host}: {reason}", fix="give an address that ip address shows") from None
 
 
 def _try_flock(descriptor: int) -> bool:

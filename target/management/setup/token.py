@@ -1,8 +1,9 @@
-"""The join token: the address and certificate fingerprint of the issuing array, and a one-time secret."""
+"""The join token and the witness token. Each has an address, the fingerprint of the certificate there, and a secret."""
 
 import base64
 import struct
 import zlib
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from ipaddress import ip_address
@@ -17,6 +18,10 @@ _PREFIX = "pv1"
 _HEADER = struct.Struct(f">?5sI{_FINGERPRINT_BYTES}s{SECRET_BYTES}sHH")
 """is_replacement, serial, expires_at, fingerprint, secret, port, length of the site name. Name and host follow.
 A target name follows the site name, after a space."""
+WITNESS_SECRET_BYTES = 16
+_WITNESS_PREFIX = "pw1"
+_WITNESS_HEADER = struct.Struct(f">{_FINGERPRINT_BYTES}s{WITNESS_SECRET_BYTES}sH")
+"""fingerprint, secret, port. The host follows."""
 _CHECKSUM_BYTES = 3
 _HOST_NAME = 0
 """The first byte of the host field if a name follows. Otherwise it is the IP version, and the address follows."""
@@ -41,16 +46,16 @@ class JoinToken:
         """Return the token as one word of lower-case letters and digits."""
         name, serial = f"{self.issuer} {self.target_name}".strip().encode(), int(self.serial).to_bytes(5, "big")
         values = self.is_replacement, serial, self.expires_at, self.fingerprint, self.secret, self.address.port
-        data = _HEADER.pack(*values, len(name)) + name + _encode_host(self.address.host)
-        return _PREFIX + base64.b32encode(data + _checksum(data)).decode().rstrip("=").lower()
+        return _encode_word(_PREFIX, _HEADER.pack(*values, len(name)) + name + _encode_host(self.address.host))
 
     @classmethod
     def decode(cls, text: str) -> "JoinToken":
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
         word = "".join(text.lower().split())
-        digits = word.removeprefix(_PREFIX).upper()
+        if word.startswith(_WITNESS_PREFIX):
+            raise UserError("this is a witness token, not a join token", fix="give it to pairvol init --witness")
         try:
-            data = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-_CHECKSUM_BYTES]
+            data = _decode_word(_PREFIX, word)
             is_replacement, serial, expires_at, fingerprint, secret, port, length = _HEADER.unpack_from(data)
             issuer, _, target = data[_HEADER.size :][:length].decode().partition(" ")
             host = _decode_host(data[_HEADER.size + length :])
@@ -67,6 +72,47 @@ class JoinToken:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class WitnessToken:
+    """The access to the built-in witness at ``address``. It can be used any number of times, and does not expire."""
+
+    address: Address
+    fingerprint: bytes
+    secret: bytes = field(repr=False)
+
+    @property
+    def url(self) -> str:
+        return f"https://{self.address}"
+
+    @property
+    def password(self) -> str:
+        return self.secret.hex()
+
+    def encode(self) -> str:
+        """Return the token as one word of lower-case letters and digits."""
+        header = _WITNESS_HEADER.pack(self.fingerprint, self.secret, self.address.port)
+        return _encode_word(_WITNESS_PREFIX, header + _encode_host(self.address.host))
+
+    @classmethod
+    def decode(cls, text: str) -> "WitnessToken":
+        """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
+        word = "".join(text.lower().split())
+        with suppress(ValueError, IndexError, struct.error):
+            data = _decode_word(_WITNESS_PREFIX, word)
+            fingerprint, secret, port = _WITNESS_HEADER.unpack_from(data)
+            token = cls(Address(_decode_host(data[_WITNESS_HEADER.size :]), port), fingerprint, secret)
+            if token.encode() == word:  # verifies the prefix and the checksum
+                return token
+        if word.startswith(_PREFIX):
+            problem = "this is a join token, not a witness token"
+        elif "." in word or ":" in word:
+            problem = f"{text.rpartition('@')[2][:40]!r} is neither a witness token nor an http or https URL of etcd"
+        else:
+            problem = "the witness token is mistyped or incomplete"
+        fix = f"run pairvol witness token at the witness, and copy the whole word that starts with {_WITNESS_PREFIX}"
+        raise UserError(problem, fix=fix)
+
+
 def renewal_hint(issuer: str, peer: str) -> str:
     """Return the instruction for getting a new token. ``peer`` is the issuer's second site, or "" if it has none."""
     return f"for a new token, run at {issuer}: {f'pairvol site replace {peer}' if peer else 'pairvol site token'}"
@@ -77,8 +123,15 @@ def certificate_fingerprint(der: bytes) -> bytes:
     return sha256(der).digest()[:_FINGERPRINT_BYTES]
 
 
-def _checksum(data: bytes) -> bytes:
-    return zlib.crc32(data).to_bytes(4, "big")[:_CHECKSUM_BYTES]
+def _encode_word(prefix: str, data: bytes) -> str:
+    checksum = zlib.crc32(data).to_bytes(4, "big")[:_CHECKSUM_BYTES]
+    return prefix + base64.b32encode(data + checksum).decode().rstrip("=").lower()
+
+
+def _decode_word(prefix: str, word: str) -> bytes:
+    """Return the data of a token, without verifying its prefix and checksum. Raises ValueError."""
+    digits = word.removeprefix(prefix).upper()
+    return base64.b32decode(digits + "=" * (-len(digits) % 8))[:-_CHECKSUM_BYTES]
 
 
 def _encode_host(host: str) -> bytes:

@@ -508,7 +508,7 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
     if protection in (Protection.PROTECTED, Protection.NONE):
         return "", 0.0
     if config.witness is None:
-        return "no automatic failover, because there is no witness; run pairvol witness set URL", 0.0
+        return "no automatic failover, because there is no witness; run pairvol witness set TOKEN", 0.0
     reason = protection.describe(config.peer_site_name, config.site_name)
     needs_witness = protection in (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER)
     seconds = WITNESS_SECONDS if needs_witness else SETTLE_SECONDS

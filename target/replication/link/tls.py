@@ -19,9 +19,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from storage_model.options.address import peer_address
 from storage_model.volume import Buffer
+
+if TYPE_CHECKING:
+    from cryptography.x509 import GeneralName
 
 ARRAY_URI_PREFIX = "urn:pairvol:array:"
 _MAX_JOINED_BYTES = 32 << 10
@@ -168,13 +172,27 @@ class SiteCertificate:
 def generate_certificate(serial: str) -> SiteCertificate:
     """Generate a P-256 key, and a self-signed certificate that identifies the array with this serial number."""
     from cryptography import x509  # imported lazily: the import is slow
+
+    return _generate_self_signed("link", x509.UniformResourceIdentifier(ARRAY_URI_PREFIX + serial))
+
+
+def generate_witness_certificate(host: str) -> SiteCertificate:
+    """Generate a P-256 key, and a self-signed certificate for the built-in witness at this IP address or host name."""
+    from cryptography import x509
+
+    address = peer_address(host)
+    return _generate_self_signed("witness", x509.DNSName(host) if address is None else x509.IPAddress(address))
+
+
+def _generate_self_signed(purpose: str, subject: "GeneralName") -> SiteCertificate:
+    from cryptography import x509
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     key = ec.generate_private_key(ec.SECP256R1())
     # OpenSSL finds trusted certificates by subject, and the old and the new one are both trusted during a rotation.
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"pairvol link {secrets.token_hex(8)}")])
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"pairvol {purpose} {secrets.token_hex(8)}")])
     certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
@@ -186,9 +204,7 @@ def generate_certificate(serial: str) -> SiteCertificate:
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False)
-        .add_extension(
-            x509.SubjectAlternativeName([x509.UniformResourceIdentifier(ARRAY_URI_PREFIX + serial)]), critical=False
-        )
+        .add_extension(x509.SubjectAlternativeName([subject]), critical=False)
         .sign(key, hashes.SHA256())
     )
     return SiteCertificate(

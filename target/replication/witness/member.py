@@ -266,7 +266,7 @@ def _describe(error: Exception, endpoint: Endpoint) -> str:
             return "no response in time"
         case aiohttp.ClientConnectorCertificateError():
             reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
-            return f"certificate verification failed: {reason} (check ca_file in [witness])"
+            return f"certificate verification failed: {reason} (use the witness's current token, or etcd's CA)"
         case aiohttp.ClientConnectorError() if not isinstance(error.os_error, ssl.SSLError | ConnectionResetError):
             number = error.os_error.errno
             return os.strerror(number) if number and number > 0 else str(error.os_error)

@@ -39,8 +39,9 @@ _SYSTEM_PAGES = (
     "tests/system/clusters/README.md",
     "target/docs/ceph.md",
     "target/docs/running-two-sites.md",
+    "target/docs/witness.md",
 )
-"""Pages whose commands all need root or a Ceph cluster. The last one has a test of its own, with Linux guests."""
+"""Pages whose commands need root, several machines or a Ceph cluster. The last two have tests of their own."""
 _INSTALL_COMMAND = "pip install ."
 """Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
 _SERVER = re.compile(r"pairvol-(array|shim) ")

@@ -91,7 +91,8 @@ async def test_join_with_a_wrong_clock_is_refused(sites: ManagedSites, monkeypat
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["berlin paris", "paris berlin"])
 async def test_join_before_the_first_start_is_completed_by_the_array(sites: ManagedSites, order: str) -> None:
-    token = (await sites.berlin.pairvol("init", f"--witness={WITNESS}", "--json")).json()["token"]
+    async with sites.witness as witness:
+        token = (await sites.berlin.pairvol("init", f"--witness={witness.direct_url}", "--json")).json()["token"]
     assert (await sites.paris.pairvol("join", token, "--json")).json()["status"] == "pending"
     for site in order.split():
         await sites[site].start()

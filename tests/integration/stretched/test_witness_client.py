@@ -19,10 +19,10 @@ from storage_model.options.secret import Secret
 from target.faults.proxy import CutMode, LinkProxy
 from target.replication.link.tls import read_certificates
 from target.replication.witness import cluster, member
-from target.replication.witness.embedded import EmbeddedWitness
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials, EtcdMember
 from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
+from target.replication.witness.server import WitnessServer
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
 
@@ -47,8 +47,8 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return paths
 
 
-async def start_witness(stack: AsyncExitStack, directory: Path) -> EmbeddedWitness:
-    witness = EmbeddedWitness(directory)
+async def start_witness(stack: AsyncExitStack, directory: Path) -> WitnessServer:
+    witness = WitnessServer(directory)
     await witness.start()
     stack.push_async_callback(witness.stop)
     return witness

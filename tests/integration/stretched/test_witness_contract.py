@@ -1,22 +1,29 @@
-"""The behaviour that arrays rely on in a witness. Each test runs against the embedded witness and against etcd."""
+"""The behaviour that arrays rely on in a witness. Each test runs against both kinds, with TLS and a password."""
 
 import asyncio
 import base64
 import json
+import ssl
 from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address
+from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 
 from scripts.harness.processes import free_port
-from scripts.harness.witness import WitnessProcess
+from scripts.harness.waiting import wait_until
+from scripts.harness.witness import EtcdProcess, SecureWitnessProcess, WitnessProcess
 from storage_model.options.secret import Secret
 from target.replication.witness import member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
-from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
+from target.replication.witness.server import USER
+from tests.support.link_certificates import Authority
+from tests.support.witnesses import enable_authentication
 
 Document = dict[str, Any]
 INVALID_ARGUMENT = 3
@@ -27,10 +34,36 @@ def generous_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(member, "WITNESS_REQUEST_TIMEOUT_SECONDS", 30.0)
 
 
+@dataclass
+class Witness:
+    process: WitnessProcess
+    credentials: Credentials
+
+    @property
+    def endpoint(self) -> Endpoint:
+        return Endpoint("127.0.0.1", self.process.port, tls=True)
+
+
+@pytest.fixture(params=["built-in", pytest.param("etcd", marks=pytest.mark.system)])
+async def witness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Witness]:
+    if request.param == "built-in":
+        async with SecureWitnessProcess(tmp_path) as built_in:
+            yield Witness(built_in, built_in.credentials)
+        return
+    request.getfixturevalue("require_tool")("etcd")
+    files = Authority(tmp_path).issue("etcd", IPv4Address("127.0.0.1"))
+    options = f"--cert-file={files.certificate}", f"--key-file={files.private_key}", "--bcrypt-cost=4"
+    tls = ssl.create_default_context(cafile=files.ca)
+    async with EtcdProcess(tmp_path, *options, tls=True) as etcd:
+        witness = Witness(etcd, Credentials(tls, "root", Secret(b"secret")))
+        await enable_authentication(witness.endpoint, tls, "secret")
+        yield witness
+
+
 @pytest.fixture
-async def store(witness: WitnessProcess) -> AsyncIterator[Etcd]:
+async def store(witness: Witness) -> AsyncIterator[Etcd]:
     """The array's client. One of its two endpoints is down, which must make no difference."""
-    async with Etcd([Endpoint("127.0.0.1", free_port()), Endpoint("127.0.0.1", witness.port)]) as store:
+    async with Etcd([witness.endpoint._replace(port=free_port()), witness.endpoint], witness.credentials) as store:
         yield store
 
 
@@ -58,9 +91,14 @@ def without_revisions(document: Any) -> Any:
     return [without_revisions(each) for each in document] if isinstance(document, list) else document
 
 
-async def post(witness: WitnessProcess, path: str, body: str | Document) -> tuple[int, str]:
-    url, text = f"http://127.0.0.1:{witness.port}/v3/{path}", body if isinstance(body, str) else json.dumps(body)
-    async with aiohttp.ClientSession() as client, client.post(url, data=text) as response:
+async def post(witness: Witness, path: str, body: str | Document) -> tuple[int, str]:
+    tls, password = witness.credentials.tls, witness.credentials.password
+    assert tls and password
+    url, text = f"{witness.endpoint.url}/v3/", body if isinstance(body, str) else json.dumps(body)
+    async with aiohttp.ClientSession(url, connector=aiohttp.TCPConnector(ssl=tls, force_close=True)) as client:
+        account = {"name": witness.credentials.user, "password": password.value.decode()}
+        login = await (await client.post("auth/authenticate", json=account)).json()
+        response = await client.post(path, data=text, headers={"Authorization": login["token"]})
         return response.status, await response.text()
 
 
@@ -83,12 +121,12 @@ async def test_concurrent_creates_have_one_winner(store: Etcd) -> None:
     assert winner is not None and set(results) == {GuardedResult("1", winner)}
 
 
-async def test_one_of_two_arrays_wins_all_keys_that_they_create_together(witness: WitnessProcess, store: Etcd) -> None:
+async def test_one_of_two_arrays_wins_all_keys_that_they_create_together(witness: Witness, store: Etcd) -> None:
     """There are more keys than etcd allows operations in one list of a transaction."""
     await store.compare_and_swap("mark", None, "1")
     await store.create_guarded("r 200", "earlier", "mark", "1")
     keys = [f"r {number}" for number in range(300)]
-    async with Etcd([Endpoint("127.0.0.1", witness.port)]) as other:
+    async with Etcd([witness.endpoint], witness.credentials) as other:
         await other.read("mark")
         results = await asyncio.gather(
             *(store.create_guarded(key, "a", "mark", "1") for key in keys),
@@ -99,19 +137,13 @@ async def test_one_of_two_arrays_wins_all_keys_that_they_create_together(witness
     assert values.pop(200) == "earlier" and set(values) in ({"a"}, {"b"})
 
 
-async def test_keys_survive_kill_9_and_a_backup_can_be_restored(witness: WitnessProcess, store: Etcd) -> None:
-    await store.compare_and_swap("mark", None, "1")
-    await witness.back_up()
-    await witness.until_serving()
-    assert await store.compare_and_swap("mark", "1", "2") == "2"
-    assert await store.create_guarded("r", "a", "mark", "2") == GuardedResult("2", "a")
-    await witness.kill()
-    await witness.start()
-    await witness.until_serving()
-    assert (await store.read("mark"), await store.read("r")) == ("2", "a")
-    await witness.restore()
-    await witness.until_serving()
-    assert (await store.read("mark"), await store.read("r")) == ("1", None)
+async def test_acknowledged_keys_survive_kill_9(witness: Witness, store: Etcd) -> None:
+    assert await store.compare_and_swap("mark", None, "1") == "1"
+    assert await store.create_guarded("r", "a", "mark", "1") == GuardedResult("1", "a")
+    await witness.process.kill()
+    await witness.process.start()
+    assert await wait_until(lambda: store.read("mark"), what="a read", retry_on=(StoreUnreachable,)) == "1"
+    assert await store.create_guarded("r", "b", "mark", "1") == GuardedResult("1", "a")
 
 
 async def test_responses_omit_default_values(store: Etcd) -> None:
@@ -133,7 +165,7 @@ async def test_nested_comparison_sees_the_state_before_the_transaction(store: Et
     assert await store.read("b") == "before"
 
 
-async def test_malformed_request_is_rejected_and_changes_nothing(witness: WitnessProcess, store: Etcd) -> None:
+async def test_malformed_request_is_rejected_and_changes_nothing(witness: Witness, store: Etcd) -> None:
     requests: list[tuple[str, str | Document, str]] = [
         ("kv/range", "", "key is not provided"),
         ("kv/range", "{", ""),
@@ -157,7 +189,21 @@ async def test_malformed_request_is_rejected_and_changes_nothing(witness: Witnes
     assert await store.read("a") is None
 
 
-async def test_login_fails_if_authentication_is_not_enabled(witness: WitnessProcess) -> None:
-    async with Etcd([Endpoint("127.0.0.1", witness.port)], Credentials(None, "pairvol", Secret(b"secret"))) as store:
-        with pytest.raises(StoreUnreachable, match="authentication is not enabled"):
-            await store.read("mark")
+async def test_client_without_the_password_can_neither_read_nor_write(witness: Witness, store: Etcd) -> None:
+    for user, password, message in (
+        ("", None, "user name is empty|invalid auth token"),
+        (USER, Secret(b"wrong"), "authentication failed"),
+        ("other", witness.credentials.password, "authentication failed"),
+    ):
+        async with Etcd([witness.endpoint], Credentials(witness.credentials.tls, user, password)) as stranger:
+            with pytest.raises(StoreUnreachable, match=message):
+                await stranger.read("mark")
+            with pytest.raises(StoreUnreachable, match=message):
+                await stranger.compare_and_swap("mark", None, "1")
+    assert await store.read("mark") is None
+
+
+async def test_client_rejects_a_certificate_that_it_does_not_trust(witness: Witness) -> None:
+    async with Etcd([witness.endpoint], replace(witness.credentials, tls=ssl.create_default_context())) as client:
+        with pytest.raises(StoreUnreachable, match="certificate verification failed"):
+            await client.read("mark")

@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -14,6 +15,7 @@ from target.cli.commands.serve import load_configuration
 from target.cli.main import main
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
+from target.management.setup import witness_access
 from target.management.setup.site_directory import SiteDirectory
 from target.management.setup.token import JoinToken
 from tests.support.link_certificates import Authority
@@ -53,6 +55,12 @@ def init() -> str:
     return f"init berlin --address 127.0.0.1 --state-dir a --link-port {free_port()}"
 
 
+@pytest.fixture
+def without_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept any etcd without connecting to it. ``test_witness_token.py`` tests that connection."""
+    monkeypatch.setattr(witness_access, "_check", AsyncMock())
+
+
 def snapshot(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != "lock"}
 
@@ -71,6 +79,7 @@ def test_sites_get_distinct_identities_and_admit_only_the_administrator(run: Run
     assert all(rule.admin and rule.chap for (rule,) in (berlin.access, paris.access))
 
 
+@pytest.mark.usefixtures("without_etcd")
 def test_repeated_init_keeps_identity_and_settings_and_can_correct_the_address(
     run: Run, init: str, tmp_path: Path
 ) -> None:
@@ -88,6 +97,7 @@ def test_repeated_init_keeps_identity_and_settings_and_can_correct_the_address(
     assert (third["serial"], JoinToken.decode(third["token"]).address.host) == (first["serial"], "127.0.0.3")
 
 
+@pytest.mark.usefixtures("without_etcd")
 def test_directory_of_another_site_is_refused(run: Run, refused: Refused, init: str) -> None:
     token, foreign = run(init)["token"], run(init.replace("--state-dir a", "--state-dir c"))["token"]
     run(f"join paris --address 127.0.0.2 --state-dir b {token}")
@@ -119,7 +129,7 @@ def test_bad_input_gets_one_line_and_changes_nothing(run: Run, refused: Refused,
         f"{join} 0.0.0.0 {token}": "the address that the other site connects to",
         f"join berlin --state-dir b --address 127.0.0.2 {token}": "give this site another name",
         f"{init} --iscsi-port 0": "not a port number",
-        f"{init} --witness 192.0.2.9": "--witness: '192.0.2.9' is not the URL",
+        f"{init} --witness 192.0.2.9": "'192.0.2.9' is neither a witness token nor an http or https URL",
         f"{init} --witness https://w --witness-key k": "--witness-certificate and --witness-key must be set together",
         f"{init} --witness-user u": "--witness-user requires --witness",
         init.replace("berlin", "a/b"): "SITE",
@@ -132,6 +142,7 @@ def test_password_in_a_witness_url_is_not_repeated(refused: Refused, init: str) 
     assert "must not contain an account" in line and "swordfish" not in line
 
 
+@pytest.mark.usefixtures("without_etcd")
 def test_init_that_crashes_at_any_write_is_completed_by_repeating_it(
     run: Run, init: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

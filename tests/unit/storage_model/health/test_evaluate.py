@@ -214,7 +214,7 @@ def test_split_brain_has_the_only_resync_commands_of_its_group() -> None:
 
 def test_witness_is_replaced_after_the_lost_peer() -> None:
     paris = replace(CUT_OFF, witness=WitnessFacts(is_needed=True, reason="Connection refused"))
-    fix = "  If the witness is lost for good, after berlin has returned or been replaced: pairvol witness set URL"
+    fix = "  If the witness is lost for good, after berlin has returned or been replaced: pairvol witness set TOKEN"
     assert fix in format_health(evaluate(paris, None, SUSPENDED))
 
 
@@ -261,7 +261,7 @@ def test_witness_problem_of_one_site_names_that_site_and_does_not_suggest_a_new_
     assert health.list_causes() == ("witness: 192.0.2.9:2379 has failed (no response in time); seen from berlin",)
     assert not commands(health)
     both = evaluate(replace(PARIS, witness=failed), replace(BERLIN, witness=failed))
-    assert (kinds(both), commands(both)) == ([Kind.WITNESS_UNUSABLE], ["pairvol witness set URL"])
+    assert (kinds(both), commands(both)) == ([Kind.WITNESS_UNUSABLE], ["pairvol witness set TOKEN"])
 
 
 def test_failed_endpoint_is_a_risk_although_the_witness_is_usable() -> None:

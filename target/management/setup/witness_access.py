@@ -1,0 +1,93 @@
+"""A site's first contact with a witness: from a token to the settings of ``[witness]``, and a test of those. [IO]
+
+A token has only the fingerprint of the witness's certificate, so that it stays short. The certificate is fetched once,
+and is from then on the only CA that the arrays trust for the witness. The secret is sent only to its owner.
+"""
+
+import asyncio
+import secrets
+import ssl
+import sys
+from collections.abc import Sequence
+
+from storage_model.errors import UserError
+from storage_model.management.witness import WitnessSettings
+from storage_model.options.secret import Secret
+from storage_model.pair.timeouts import WITNESS_CONNECT_TIMEOUT_SECONDS
+from target.configuration.credentials import load_witness_credentials
+from target.configuration.witness import WitnessConfig
+from target.management.setup.token import WitnessToken, certificate_fingerprint
+from target.replication.witness.etcd import Etcd
+from target.replication.witness.member import Credentials
+from target.replication.witness.registers import Endpoint, StoreUnreachable
+from target.replication.witness.server import USER
+
+_TEST_KEY = "pairvol/test/init"
+_FIX_FOR_OTHER_SERVER = "run pairvol witness token at the witness, and use the token that it prints"
+
+
+def find_token(words: Sequence[str], etcd_options: Sequence[str]) -> WitnessToken | None:
+    """Return the token in ``words``, or None if they are URLs. The word ``-`` stands for standard input.
+
+    ``etcd_options`` are the given options that only etcd needs. Raises UserError.
+    """
+    others = [word for word in words if "://" not in word]
+    if not others:
+        return None
+    token = WitnessToken.decode(sys.stdin.read(4096) if others[0] == "-" else others[0])
+    if len(words) > 1:
+        raise UserError("a witness token cannot be combined with another witness", fix="give one token, or etcd's URLs")
+    if etcd_options:
+        raise UserError(f"{etcd_options[0]} is for etcd", fix="omit it, because the token contains the credentials")
+    return token
+
+
+def resolve_token(token: WitnessToken) -> WitnessSettings:
+    """Fetch the certificate of the token's witness, and return the settings for it. Blocks; raises UserError."""
+    try:
+        certificate = ssl.get_server_certificate(token.address, timeout=2 * WITNESS_CONNECT_TIMEOUT_SECONDS)
+    except (OSError, UnicodeError) as error:
+        raise _explain(token, error) from None
+    if certificate_fingerprint(ssl.PEM_cert_to_DER_cert(certificate)) != token.fingerprint:
+        raise UserError(
+            f"the server at {token.address} does not have the token's certificate: the token was rotated, the witness"
+            " has a new state directory, or another server has its address",
+            fix=_FIX_FOR_OTHER_SERVER,
+        )
+    return WitnessSettings((token.url,), user=USER, ca=certificate, password=token.password)
+
+
+def _explain(token: WitnessToken, error: Exception) -> UserError:
+    path = f"check the route to it, and that firewalls allow TCP port {token.address.port}"
+    match error:
+        case ConnectionRefusedError():
+            reason, fix = "connection refused", f"start pairvol witness serve there; if it is running, {path}"
+        case TimeoutError():
+            reason, fix = "no response", path
+        case ssl.SSLError() | ConnectionResetError():
+            reason, fix = "the server there does not accept TLS", _FIX_FOR_OTHER_SERVER
+        case _:
+            reason, fix = getattr(error, "strerror", None) or str(error), path
+    return UserError(f"cannot reach the witness at {token.address}: {reason}", fix=fix)
+
+
+def check_built_in_witness(token: WitnessToken, settings: WitnessSettings) -> None:
+    """Log in with the result of :func:`resolve_token`, and write a test key. Blocks; raises UserError."""
+    credentials = Credentials(ssl.create_default_context(cadata=settings.ca), USER, Secret(token.password.encode()))
+    fix = "see the log of pairvol witness serve, and compare the token with that of pairvol witness token"
+    asyncio.run(_check([Endpoint(*token.address, tls=True)], credentials, fix))
+
+
+def check_etcd(config: WitnessConfig) -> None:
+    """Log in at etcd, and write a test key. Blocks; raises UserError."""
+    tls, password = load_witness_credentials(config)
+    fix = "start etcd or correct the --witness options, or omit them and run pairvol witness set later"
+    asyncio.run(_check(config.endpoints, Credentials(tls, config.user, password), fix))
+
+
+async def _check(endpoints: Sequence[Endpoint], credentials: Credentials, fix: str) -> None:
+    async with Etcd(endpoints, credentials) as client:
+        try:
+            await client.compare_and_swap(_TEST_KEY, await client.read(_TEST_KEY), secrets.token_hex(8))
+        except StoreUnreachable as error:
+            raise UserError(f"the witness cannot be used: {error}", fix=fix) from None

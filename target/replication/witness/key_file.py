@@ -1,0 +1,104 @@
+"""The durable keys of the built-in witness. [IO]
+
+An empty witness is safe: the arrays miss their generations, and do not use it until both confirm that neither has taken
+over. A restored witness is not, if the backup was taken between the loser's last generation and the tiebreak, because
+the loser could then win too. The witness therefore discards keys that come from a backup.
+
+Each commit records the time. In WAL mode, SQLite writes to the main file only directly after a commit, so a later ctime
+of that file means that another program has written it. No program can set a ctime. A snapshot of the whole file system
+preserves it, and cannot be detected here.
+"""
+
+import logging
+import sqlite3
+import time
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+from storage_model.errors import UserError
+from target.replication.witness.transactions import Code, RequestError
+
+log = logging.getLogger("pairvol.witness")
+
+FILE_NAME = "keys.sqlite"
+MAX_KEYS = 100_000
+MAX_DATABASE_BYTES = 128 << 20
+"""The limit for all keys and values together."""
+MAX_CHECKPOINT_DELAY_SECONDS = 5.0
+"""The time after a commit in which a change of the file counts as SQLite's own."""
+_SCHEMA = """
+    PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
+    CREATE TABLE IF NOT EXISTS keys (key BLOB PRIMARY KEY, value BLOB NOT NULL);
+    CREATE TABLE IF NOT EXISTS last_commit (id INTEGER PRIMARY KEY, time REAL NOT NULL);
+"""
+
+
+class KeyFile:
+    """The keys, in memory and in an SQLite database that stays locked until :meth:`close`. All methods block."""
+
+    def __init__(self, directory: Path) -> None:
+        """Open or create the database. Raises UserError."""
+        self._path = directory / FILE_NAME
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            changed_at = self._path.stat().st_ctime if self._path.exists() else 0.0
+            with ExitStack() as on_error:
+                self._database = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
+                on_error.enter_context(closing(self._database))
+                self._database.executescript(_SCHEMA)
+                self._discard_if_restored(changed_at)
+                # This also flushes a transaction that a killed process left in the page cache, before anyone reads it.
+                self._commit({})
+                self.keys: dict[bytes, bytes] = dict(self._database.execute("SELECT key, value FROM keys"))
+                on_error.pop_all()
+        except OSError as error:
+            raise UserError(f"{directory}: {error.strerror}", fix="choose another with --state-dir") from None
+        except sqlite3.Error as error:
+            raise UserError(f"{self._path}: {error}", fix=self._advise(error)) from None
+
+    def save(self, changes: dict[bytes, bytes]) -> None:
+        """Persist the entries atomically, then update :attr:`keys`. Raises RequestError.
+
+        As in etcd, the write that reaches a limit succeeds, and all later ones fail. The arrays thus notice a full
+        witness at their next generation, and not only in a tiebreak.
+        """
+        size_bytes = sum(map(len, self.keys)) + sum(map(len, self.keys.values()))
+        if len(self.keys) >= MAX_KEYS or size_bytes >= MAX_DATABASE_BYTES:
+            limits = f"the limits are {MAX_KEYS} keys and {MAX_DATABASE_BYTES} bytes"
+            raise RequestError(f"database space exceeded: {limits}; {self._reset_advice}", Code.RESOURCE_EXHAUSTED)
+        try:
+            self._commit(changes)
+        except sqlite3.Error as error:
+            raise RequestError(f"cannot write {self._path}: {error}; {self._advise(error)}", Code.UNAVAILABLE) from None
+        self.keys.update(changes)
+
+    def close(self) -> None:
+        with closing(self._database), suppress(sqlite3.Error):
+            self._commit({})  # because closing writes to the main file
+
+    def _commit(self, changes: dict[bytes, bytes]) -> None:
+        with self._database:
+            self._database.executemany("REPLACE INTO keys VALUES (?, ?)", changes.items())
+            self._database.execute("REPLACE INTO last_commit VALUES (0, ?)", (time.time(),))
+
+    def _discard_if_restored(self, changed_at: float) -> None:
+        (committed_at,) = self._database.execute("SELECT total(time) FROM last_commit").fetchone()
+        is_restored = changed_at > committed_at + MAX_CHECKPOINT_DELAY_SECONDS
+        if is_restored and self._database.execute("DELETE FROM keys").rowcount:
+            log.warning(
+                "%s: restored, copied or changed by another program, so it may lack the result of a tiebreak;"
+                " starting empty. Two sites use this witness again once they are connected to each other",
+                self._path,
+            )
+
+    @property
+    def _reset_advice(self) -> str:
+        return f"stop the witness, delete {self._path}*, and start it again"
+
+    def _advise(self, error: sqlite3.Error) -> str:
+        match getattr(error, "sqlite_errorcode", 0) & 0xFF:
+            case sqlite3.SQLITE_BUSY:
+                return "stop the other witness, or choose another --state-dir"
+            case sqlite3.SQLITE_NOTADB | sqlite3.SQLITE_CORRUPT:
+                return self._reset_advice
+        return "check the free space, the permissions and the disk of the witness"
