@@ -2,9 +2,14 @@
 
 from datetime import datetime
 
-from storage_model.pair.change_log import describe_lost_record
 from storage_model.pair.states import PairRole, Refusal
-from storage_model.protocol.pair_json import advise_resync, format_resync_command, good_side, sides_needing_force
+from storage_model.protocol.pair_json import (
+    advise_resync,
+    describe_lost_record,
+    format_resync_command,
+    good_side,
+    sides_needing_force,
+)
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _HINTS_BY_VERB = {

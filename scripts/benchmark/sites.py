@@ -19,8 +19,8 @@ from scripts.harness.processes import free_port, running
 from scripts.harness.sites import OPERATOR, SERIALS, SiteArray
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, WitnessProcess
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.replication.link.tls import generate_certificate

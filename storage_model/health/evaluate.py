@@ -4,9 +4,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from storage_model.health.facts import Service, SiteFacts
+from storage_model.health.headline import add_headline, find_start
 from storage_model.health.host_findings import check_hosts
 from storage_model.health.pair_findings import check_pair, check_protection
-from storage_model.health.report import Finding, Health, Kind, Level, SiteSummary, VolumeSummary, list_names
+from storage_model.health.report import Finding, Health, Kind, SiteSummary, VolumeSummary, list_names
 from storage_model.health.service_findings import check_disks, check_service
 from storage_model.health.site_findings import (
     check_certificates,
@@ -46,26 +47,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     health = Health(
         findings=tuple(findings), sites=_summarize_sites(local, peer), volumes=tuple(map(_summarize_volume, views))
     )
-    return _add_headline(health)
-
-
-def select_volumes(health: Health, selection: Iterable[str]) -> Health:
-    """Return ``health`` for only the volumes named in ``selection``, and for the sites as a whole."""
-    wanted = set(selection)
-    volumes = tuple(volume for volume in health.volumes if volume.name in wanted)
-    names, findings = {volume.name for volume in volumes}, []
-    hidden = _command_names(health.volumes) - _command_names(volumes)
-    for finding in health.findings:
-        if selected := tuple(name for name in finding.volumes if name in names):
-            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[3:5]))
-            findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
-        elif not finding.volumes:
-            findings.append(finding)
-    return _add_headline(Health(findings=tuple(findings), sites=health.sites, volumes=volumes))
-
-
-def _command_names(volumes: Iterable[VolumeSummary]) -> set[str]:
-    return {name for volume in volumes for name in (volume.name, volume.pair, volume.group)}
+    return add_headline(health)
 
 
 def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
@@ -96,7 +78,7 @@ def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
     for group in groups.values():
         volumes = tuple(name for finding in group for name in finding.volumes)
         fixes = tuple(dict.fromkeys(fix for finding in group for fix in finding.fixes))
-        yield replace(group[0], subject=list_names(volumes), since=_earliest(group), volumes=volumes, fixes=fixes)
+        yield replace(group[0], subject=list_names(volumes), since=find_start(group), volumes=volumes, fixes=fixes)
 
 
 def _defer_to_split_brain(findings: Sequence[Finding]) -> list[Finding]:
@@ -110,10 +92,6 @@ def _defer_to_split_brain(findings: Sequence[Finding]) -> list[Finding]:
     ]
 
 
-def _earliest(findings: Iterable[Finding]) -> float | None:
-    return min((finding.since for finding in findings if finding.since), default=None)
-
-
 def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
     names = set(finding.volumes)
     statuses = [view.status for view in views if view.status is not None and view.volume.name in names]
@@ -123,25 +101,6 @@ def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
     seconds = max(seconds_left(status) or 0 for status in statuses)
     remaining = f", about {seconds // 60} min" if seconds >= 120 else f", about {seconds} s" if seconds else ""
     return replace(finding, text=f"copying: {100 * (size - left) // size}% done, {format_bytes(left)} left{remaining}")
-
-
-def _add_headline(health: Health) -> Health:
-    if not health.findings:
-        return replace(health, summary=_describe_healthy(health))
-    first = health.findings[0]
-    worst = [finding for finding in health.findings if finding.level is first.level]
-    title, summary, since = first.level.label, f"{first.subject}: {first.text}", first.since
-    if first.level is Level.NO_SERVICE:
-        title += f" at {' and '.join(dict.fromkeys(finding.site for finding in worst))}"
-        summary = list_names(list(dict.fromkeys(name for finding in worst for name in finding.volumes)))
-        since = _earliest(worst)
-    return replace(health, level=first.level, title=title, summary=summary, since=since)
-
-
-def _describe_healthy(health: Health) -> str:
-    count, sites = len(health.volumes), " and ".join(site.name for site in health.sites)
-    volumes = "no volumes" if not count else "1 volume" if count == 1 else f"{count} volumes"
-    return f"{volumes} at {sites}" if len(health.sites) < 2 else f"{sites} are connected; {volumes}"
 
 
 def _summarize_sites(local: SiteFacts, peer: SiteFacts | None) -> tuple[SiteSummary, ...]:

@@ -10,8 +10,8 @@ from storage_model.health.volume_view import VolumeView
 from storage_model.management.catalog import Mode
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.extents import Extents
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_json import (
     INCONSISTENT_SIDES,
     advise_resync,

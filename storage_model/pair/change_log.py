@@ -37,16 +37,6 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
     return f"{', '.join(changes)}: {cause}"
 
 
-def describe_lost_record(evidence: str, peer_name: str) -> str:
-    """Return the message for a volume that is not served because its array has no record of an existing pair."""
-    return (
-        f"this array has no record of the pair, but {evidence}; the volume rejects host I/O until it is rebuilt."
-        f" After pairvol site replace, that starts by itself. Otherwise, at {peer_name}, run the resync command"
-        " that pairvol status shows there; WWIDs and reservations stay. If the pair was deleted there, run"
-        " pairvol cci paircreate instead"
-    )
-
-
 def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]:
     """Return the properties of a pair record whose changes are logged, by label. The first is the state, unlabelled."""
     state, epoch = compute_replica_state(record, identity), record.committed

@@ -13,7 +13,6 @@ from the register's name.
 """
 
 from dataclasses import replace
-from enum import IntEnum
 
 from storage_model.pair.record import PairEpoch, PairRecord, is_handover
 from storage_model.pair.request import PairRequest, make_takeover_epoch
@@ -113,33 +112,3 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
     newest = replace(record, committed=record.prepared or record.committed)
     value = make_takeover_epoch(newest, PairRequest(PairVerb.TAKEOVER, serial), other_serial=other_serial)
     return replace(value, epoch=number, is_forced=False, arbiter=" ".join(possible_arbiters(record)))
-
-
-class Protection(IntEnum):
-    """The protection of a pair against a site loss. If several reasons apply, the first one listed is used."""
-
-    NONE = 0
-    """The pair is not stretched, or does not exist (SMPL)."""
-    PROTECTED = 1
-    DISCONNECTED = 2
-    NOT_IN_SYNC = 3
-    DISK_FAULT = 4
-    WITNESS_UNUSABLE = 5
-    WITNESS_UNUSABLE_AT_PEER = 6
-    ARBITER_PENDING = 7
-
-    def describe(self, peer: str, site: str = "this array") -> str:
-        """Return the explanation for operators, given the names for the peer and for this array."""
-        return _TEXTS[self].format(site=site, peer=peer)
-
-
-_TEXTS = {
-    Protection.NONE: "the pair is not stretched, or not created",
-    Protection.PROTECTED: "if either array is lost, the other takes over",
-    Protection.DISCONNECTED: "the replicas are not connected",
-    Protection.NOT_IN_SYNC: "the pair, or another pair of its group, is not in sync",
-    Protection.DISK_FAULT: "a disk of the pair or of its group is stalled or has failed",
-    Protection.WITNESS_UNUSABLE: "{site} cannot use the witness",
-    Protection.WITNESS_UNUSABLE_AT_PEER: "{peer} cannot use the witness",
-    Protection.ARBITER_PENDING: "the arrays have not yet committed the witness as the arbiter",
-}

@@ -3,8 +3,8 @@
 from typing import Final
 
 from storage_model.pair.extents import Extents
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import ImageStatus, PairStatus, StatusFlag, VerifyState
 from storage_model.site_names import SiteNames
 
@@ -126,6 +126,16 @@ def advise_resync(status: PairStatus) -> dict[str, bool]:
 def format_resync_command(name: str, source: str, *, is_incomplete: bool = False) -> str:
     """Return the command that resyncs ``name`` from the site ``source``, and discards the other site's writes."""
     return f"pairvol pair resync {name} --from {source}{' --incomplete' if is_incomplete else ''} --force"
+
+
+def describe_lost_record(evidence: str, peer_name: str) -> str:
+    """Return the message for a volume that is not served because its array has no record of an existing pair."""
+    return (
+        f"this array has no record of the pair, but {evidence}; the volume rejects host I/O until it is rebuilt."
+        f" After pairvol site replace, that starts by itself. Otherwise, at {peer_name}, run the resync command"
+        " that pairvol status shows there; WWIDs and reservations stay. If the pair was deleted there, run"
+        " pairvol cci paircreate instead"
+    )
 
 
 def good_side(status: PairStatus) -> str:

@@ -9,8 +9,8 @@ import construct as c
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.extents import Extents, check_extents
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar, cast
 
-from storage_model.pair.change_log import describe_lost_record
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.record import PairEpoch, PairRecord, with_rolled_back
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_json import describe_lost_record
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Volume

@@ -1,7 +1,6 @@
 """Profiles: TOML files with the URLs and CHAP accounts of the arrays, for ``pairvol`` on another machine. [IO]"""
 
 import os
-import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -38,6 +37,8 @@ def find_profile(name: str | None = None) -> Path:
 
 def load_profile(path: Path) -> list[Endpoint]:
     """Return the arrays of a profile, in its order. Raises UserError, also if other users can read a secret."""
+    import tomllib  # most commands use no profile, and would start 4 ms later
+
     try:
         with path.open("rb") as file:
             document = tomllib.loads(file.read(_MAX_PROFILE_BYTES).decode())

@@ -12,7 +12,7 @@ from initiator_shim.pair_client import PairRefused, report_array, report_pair_st
 from initiator_shim.pair_control.display import PairUnit, as_json, select_by_name, select_group
 from initiator_shim.pair_control.operations import find_pairs
 from storage_model.errors import UserError, did_you_mean
-from storage_model.health.evaluate import select_volumes
+from storage_model.health.headline import select_volumes
 from storage_model.health.report import Health
 from storage_model.management.command import Request
 from storage_model.management.configuration import HEALTH

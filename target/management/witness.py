@@ -12,8 +12,8 @@ from storage_model.errors import UserError
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter
-from storage_model.pair.tiebreak import Protection
 from target.configuration.credentials import load_witness
 from target.configuration.drop_ins import merge_drop_ins
 from target.configuration.schema import Document

@@ -12,9 +12,9 @@ from initiator_shim.pyscsi_device import PyscsiDevice
 from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.pair.protection import Protection
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.array.peer import Peer
 from target.configuration.config import ArrayConfig, parse_config

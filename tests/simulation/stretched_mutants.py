@@ -11,8 +11,8 @@ import target.array.reload
 import target.replication.control.control
 import target.replication.control.requests
 import target.replication.data_path.status_report
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup

@@ -13,8 +13,8 @@ from scripts.harness.processes import ROOT
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
 from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb

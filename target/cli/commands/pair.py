@@ -31,8 +31,8 @@ from initiator_shim.pair_control.takeover import TakeoverImpossible, TakeoverRes
 from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.sizes import parse_copy_rate
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import pair_as_json
 from storage_model.protocol.pair_status import PairStatus, StatusFlag

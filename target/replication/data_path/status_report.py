@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, TypedDict
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import count_bytes
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState, Side
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
 from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access

@@ -52,8 +52,8 @@ from functools import partial
 from types import MappingProxyType
 from typing import Protocol
 
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, IDLE_FLUSH_SECONDS
 from storage_model.protocol.link_frames import Frame, HeartbeatFlag, heartbeat_frame
 from storage_model.volume import VolumeError

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from itertools import count
 from typing import Protocol
 
-from storage_model.pair.tiebreak import Protection
+from storage_model.pair.protection import Protection
 from storage_model.pair.timeouts import (
     HEARTBEAT_INTERVAL_SECONDS,
     ISOLATION_MAX_SECONDS,

@@ -12,8 +12,9 @@ from typing import Any, Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
-from storage_model.pair.change_log import describe_change, describe_lost_record
+from storage_model.pair.change_log import describe_change
 from storage_model.pair.extents import Extents
+from storage_model.pair.protection import Protection
 from storage_model.pair.record import (
     MIRRORED_STATES,
     SUSPENDED_STATES,
@@ -29,8 +30,8 @@ from storage_model.pair.record import (
 from storage_model.pair.replica_state import DataState, PairIdentity, ReadMode, WriteMode, compute_replica_state
 from storage_model.pair.request import needs_new_wwid
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Side
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.protocol.pair_json import describe_lost_record
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer, InTransition, Volume, VolumeError

@@ -11,9 +11,10 @@ from dataclasses import replace
 from typing import Protocol
 
 from storage_model.pair.agreement import EpochsByPair, RecordsByPair, lock_order
+from storage_model.pair.protection import Protection
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record, suspend_record, with_swap_in_doubt
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import Protection, is_failover_ready, possible_arbiters
+from storage_model.pair.tiebreak import is_failover_ready, possible_arbiters
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure, VolumeError

@@ -25,8 +25,8 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedS
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_persistent_reservation import decode_full_status
 from target.configuration.witness import parse_witness

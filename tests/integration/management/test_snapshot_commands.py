@@ -14,8 +14,8 @@ from initiator_shim.management_client import run_command
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.management import ManagementRequest
 from tests.support import pausing_array
 from tests.support.pair_of_arrays import BLOCK, write_cdb

@@ -18,8 +18,8 @@ from scripts.harness.processes import ChildProcess, Completed, free_port, run_to
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import SecureWitnessProcess, WitnessProcess
 from storage_model.options.address import Address
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
-from storage_model.pair.tiebreak import Protection
 from target.management.setup.token import WitnessToken
 
 DEADLINE = 60.0

@@ -19,8 +19,8 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pyscsi_commands import Reserve6
 from initiator_shim.pyscsi_device import PyscsiDevice, ReservationConflict
 from storage_model.errors import UserError
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.cli.main import main as cli
 from target.testing import ArrayPair, Site, StretchedPair

@@ -38,8 +38,8 @@ from initiator_shim.pair_control.takeover import (
 )
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState, mark_shared_names
 from target.cli.arguments import argument_parser, parse_arguments

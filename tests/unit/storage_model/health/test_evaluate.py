@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.health.evaluate import evaluate_health, select_volumes
+from storage_model.health.evaluate import evaluate_health
 from storage_model.health.facts import (
     CauseKind,
     CertificateFacts,
@@ -18,9 +18,10 @@ from storage_model.health.facts import (
     VolumeFacts,
     WitnessFacts,
 )
+from storage_model.health.headline import select_volumes
 from storage_model.health.report import Health, Kind, Level
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import Protection
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.cli.health_view import format_health, format_status
 from tests.support.health import P_VOL
