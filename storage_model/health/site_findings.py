@@ -23,6 +23,7 @@ CERTIFICATE_WARNING_DAYS = 30
 _SECONDS_PER_DAY = 86400
 _SERVING = (Service.READ_WRITE, Service.READ_ONLY)
 _REKEY = Fix("If pairvol has generated the certificate", "pairvol site rekey link")
+_ROTATE_WITNESS = Fix("For the built-in witness, on its machine", "pairvol witness token --rotate")
 _RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairvol config reload")
 
 
@@ -69,7 +70,7 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
         if days >= CERTIFICATE_WARNING_DAYS:
             continue
         text = "has expired" if days <= 0 else f"expires in {days:.0f} days" if days >= 2 else "expires within 2 days"
-        fixes = (_REKEY, _RELOAD_CERTIFICATE) if certificate in site.link_certificates else (_RELOAD_CERTIFICATE,)
+        fixes = _REKEY if certificate in site.link_certificates else _ROTATE_WITNESS, _RELOAD_CERTIFICATE
         yield Finding(Kind.CERTIFICATE, site.name, f"the {certificate.name} {text}", site=site.name, fixes=fixes)
 
 

@@ -125,11 +125,11 @@ def _list_accounts(context: Context) -> Iterator[Grant]:
 def _list_witness_credentials(context: Context) -> Iterator[Grant]:
     if (witness := context.array.config.witness) is None:
         return
-    details: list[tuple[str, float | None]] = [(f"etcd user {witness.user}", None)] if witness.user else []
+    details: list[tuple[str, float | None]] = [(f"user {witness.user}", None)] if witness.user else []
     details += [
         (label, date.timestamp()) for label, date in list_expiry_dates(context.array.remote.witness.certificates)
     ]
-    rotate, revoke = f"pairvol witness set {' '.join(witness.urls)}", "pairvol witness remove"
+    rotate, revoke = "pairvol witness set TOKEN", "pairvol witness remove"
     for detail, expires_at in details or [("no credentials", None)]:
         yield Grant(GrantKind.WITNESS, witness.urls[0], detail, rotate, revoke, expires_at)
 

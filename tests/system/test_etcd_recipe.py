@@ -43,7 +43,7 @@ async def test_etcd_recipe_gives_a_witness_that_survives_the_loss_of_a_member(
         return done.output
 
     async with AsyncExitStack() as stack:
-        await run(certificates)
+        await run(certificates.replace("=IP:", "=IP:127.0.0.1,IP:"))  # the source address between members on loopback
         members = []
         for number in (11, 12, 13):
             root = tmp_path / str(number)
@@ -54,7 +54,7 @@ async def test_etcd_recipe_gives_a_witness_that_survives_the_loss_of_a_member(
             members.append(await ChildProcess.start("etcd", ["env", *settings, etcd], root))
             stack.push_async_callback(members[-1].kill)
         sites = await stack.enter_async_context(ManagedSites(tmp_path, has_witness=False))
-        await sites.berlin.manage("volume add", name="db", size="1MiB", mode="stretched")
+        await sites.berlin.manage("volume add", name="db", size="1MiB", mode="active/active")
         await wait_until(lambda: all("serving client" in each.log.read_text() for each in members), within=DEADLINE)
         assert "protected: db" in await run(witness_set)
 

@@ -115,7 +115,7 @@ class WitnessDirectory:
             if host not in (None, old.settings.host):
                 raise UserError(
                     f"--address {host}: {self.path} belongs to the witness at {old.settings.host}",
-                    fix="to move it, delete that directory, and give the new token to pairvol witness set",
+                    fix="to move it, stop it, delete that directory, and give the new token to pairvol witness set",
                 )
             settings = replace(old.settings, listen=listen or old.settings.listen, port=port or old.settings.port)
             _check_listen(settings.listen, settings.host)

@@ -39,9 +39,12 @@ class KeyFile:
     def __init__(self, directory: Path) -> None:
         """Open or create the database. Raises UserError."""
         self._path = directory / FILE_NAME
+        self._own_change_ns: int | None = None
+        """The file's ctime after the last commit."""
+        self._is_overwritten = False
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            changed_at = self._path.stat().st_ctime if self._path.exists() else 0.0
+            changed_at = self._read_change_ns() / 1e9
             with ExitStack() as on_error:
                 self._database = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
                 on_error.enter_context(closing(self._database))
@@ -77,9 +80,22 @@ class KeyFile:
             self._commit({})  # because closing writes to the main file
 
     def _commit(self, changes: dict[bytes, bytes]) -> None:
-        with self._database:
-            self._database.executemany("REPLACE INTO keys VALUES (?, ?)", changes.items())
-            self._database.execute("REPLACE INTO last_commit VALUES (0, ?)", (time.time(),))
+        # After a restore over the open file, the keys in memory are still right, but the next start must discard these.
+        self._is_overwritten |= self._own_change_ns not in (None, self._read_change_ns())
+        try:
+            with self._database:
+                self._database.executemany("REPLACE INTO keys VALUES (?, ?)", changes.items())
+                now = 0.0 if self._is_overwritten else time.time()
+                self._database.execute("REPLACE INTO last_commit VALUES (0, ?)", (now,))
+        finally:
+            self._own_change_ns = self._read_change_ns()
+
+    def _read_change_ns(self) -> int:
+        """Return the ctime of the main file, or 0 if it is missing."""
+        try:
+            return self._path.stat().st_ctime_ns
+        except OSError:
+            return 0
 
     def _discard_if_restored(self, changed_at: float) -> None:
         (committed_at,) = self._database.execute("SELECT total(time) FROM last_commit").fetchone()

@@ -156,7 +156,9 @@ class WitnessServer:
                 while await connection.reader.read(MAX_HEADER_BYTES):
                     pass
         except ssl.SSLError as error:
-            self._log_rejection(connection, f"TLS failed: {error.reason}")
+            self._log_rejection(
+                connection, f"TLS failed ({error.reason}); if that is a site, it lacks the current token"
+            )
         except (OSError, EOFError):  # the client disconnected or timed out
             pass
         finally:
@@ -166,8 +168,12 @@ class WitnessServer:
 
     async def _start_tls(self, connection: _Connection) -> None:
         """Do the handshake, if the server has TLS. Call this before any other await, which could consume its bytes."""
-        if self._credentials is not None:
+        if self._credentials is None:
+            return
+        try:
             await connection.writer.start_tls(self._credentials.tls, ssl_handshake_timeout=CONNECTION_TIMEOUT_SECONDS)
+        except AttributeError:  # asyncio's result if the connection is evicted during the handshake
+            raise ConnectionAbortedError from None
 
     async def _respond(self, connection: _Connection) -> tuple[HTTPStatus, Document]:
         try:

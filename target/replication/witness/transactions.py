@@ -8,7 +8,7 @@ revisions or versions.
 import base64
 from collections import ChainMap
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, TypeAlias
 
@@ -17,6 +17,8 @@ MAX_OPERATIONS = 128
 
 A nested transaction may use only the part of this limit that its parent has not used.
 """
+MAX_READ_BYTES = 4 << 20
+"""The limit for the keys and values in one response."""
 
 Document: TypeAlias = dict[str, Any]
 
@@ -69,29 +71,40 @@ def execute(call: str, request: object, keys: dict[bytes, bytes]) -> tuple[Docum
     Returns the response, and the entries that the caller must persist before it sends that response. Raises
     RequestError.
     """
-    changes: dict[bytes, bytes] = {}
-    _, response = _apply(_parse(call, request, MAX_OPERATIONS), keys, changes)
-    return response, changes
+    evaluation = _Evaluation(keys)
+    _, response = evaluation.apply(_parse(call, request, MAX_OPERATIONS))
+    return response, evaluation.changes
 
 
-def _apply(operation: _Operation, keys: dict[bytes, bytes], changes: dict[bytes, bytes]) -> tuple[str, Document]:
-    """Evaluate one etcd operation, and return its name and response. Default-valued fields are omitted, as in etcd."""
-    match operation:
-        case _Range(key):
-            value = ChainMap(changes, keys).get(key)
-            if value is None:
-                return "range", {"header": {}}
-            entry = _without_defaults(key=_encode(key), value=_encode(value))
-            return "range", {"header": {}, "kvs": [entry], "count": "1"}
-        case _Put(key, value):
-            changes[key] = value
-            return "put", {"header": {}}
-        case _Transaction(expected, success, failure):
-            # etcd evaluates all comparisons, including nested ones, before it applies any put.
-            has_succeeded = all(keys.get(key) == value for key, value in expected)
-            results = [_apply(each, keys, changes) for each in (success if has_succeeded else failure)]
-            responses = [{f"response_{call}": response} for call, response in results]
-            return "txn", {"header": {}, **_without_defaults(succeeded=has_succeeded, responses=responses)}
+@dataclass
+class _Evaluation:
+    keys: dict[bytes, bytes]
+    changes: dict[bytes, bytes] = field(default_factory=dict)
+    read_bytes: int = 0
+
+    def apply(self, operation: _Operation) -> tuple[str, Document]:
+        """Evaluate one etcd operation, and return its name and response. As in etcd, default values are omitted."""
+        match operation:
+            case _Range(key):
+                value = ChainMap(self.changes, self.keys).get(key)
+                if value is None:
+                    return "range", {"header": {}}
+                self.read_bytes += len(key) + len(value)
+                if self.read_bytes > MAX_READ_BYTES:
+                    raise RequestError(
+                        f"response is too large: the limit is {MAX_READ_BYTES} bytes", Code.RESOURCE_EXHAUSTED
+                    )
+                entry = _without_defaults(key=_encode(key), value=_encode(value))
+                return "range", {"header": {}, "kvs": [entry], "count": "1"}
+            case _Put(key, value):
+                self.changes[key] = value
+                return "put", {"header": {}}
+            case _Transaction(expected, success, failure):
+                # etcd evaluates all comparisons, including nested ones, before it applies any put.
+                has_succeeded = all(self.keys.get(key) == value for key, value in expected)
+                results = [self.apply(each) for each in (success if has_succeeded else failure)]
+                responses = [{f"response_{call}": response} for call, response in results]
+                return "txn", {"header": {}, **_without_defaults(succeeded=has_succeeded, responses=responses)}
 
 
 def _without_defaults(**fields: object) -> Document:

@@ -21,6 +21,7 @@ from storage_model.options.address import Address
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
 from target.management.setup.token import WitnessToken
+from tests.support.idle_clients import idle_http_clients
 
 DEADLINE = 60.0
 PAIRVOL = sys.executable, "-m", "target"
@@ -99,6 +100,15 @@ async def test_service_reports_readiness_and_does_not_print_the_token(
     assert b"pairvol witness token" in output and b"pw1" not in output + process.log.read_bytes()
 
 
+async def test_clients_that_stall_in_the_tls_handshake_are_evicted_quietly(
+    witness: SecureWitnessProcess, tmp_path: Path
+) -> None:
+    async with idle_http_clients(witness.direct_url):
+        done = await pairvol(f"init berlin --address 127.0.0.1 --state-dir {tmp_path}/berlin --witness {witness.token}")
+    assert done.status == 0, done
+    assert not re.search("WARNING|ERROR", (tmp_path / "witness.log").read_text())
+
+
 async def test_serve_names_the_fix_for_bad_input(witness: SecureWitnessProcess, tmp_path: Path) -> None:
     token, new, used = witness.token, f"witness serve --state-dir {tmp_path}/new", f"--state-dir {witness.state}"
     (tmp_path / "array/config.d").mkdir(parents=True)
@@ -161,7 +171,7 @@ async def test_sites_follow_a_rotation_and_a_lost_state_directory_and_then_fail_
         await paris.join(berlin.settings["token"])
         await paris.start()
         await sites.linked()
-        await berlin.manage("volume add", name="db", size="1MiB", mode="stretched")
+        await berlin.manage("volume add", name="db", size="1MiB", mode="active/active")
         await until_protected(paris)
 
         old = witness.token

@@ -153,6 +153,25 @@ async def test_restored_witness_does_not_let_the_loser_win_too(
     assert await store.create_guarded("r", "b", "mark b", "1") == GuardedResult(None, None)
 
 
+async def test_restore_over_a_running_witness_is_not_trusted_at_the_next_start(
+    witness: WitnessServer, store: Etcd, tmp_path: Path
+) -> None:
+    file = tmp_path / "witness" / key_file.FILE_NAME
+    await store.compare_and_swap("mark", None, "1")
+    before, backup = file.stat().st_ctime_ns, file.read_bytes()
+    await wait_until(lambda: file.write_bytes(backup) and file.stat().st_ctime_ns != before, what="a new ctime")
+    assert await store.compare_and_swap("mark", "1", "2") == "2"
+    await witness.stop()
+    await witness.start()
+    assert await store.read("mark") is None
+
+
+async def test_response_size_is_limited(store: Etcd) -> None:
+    await store.compare_and_swap("a", None, "x" * (1 << 19))
+    with pytest.raises(StoreUnreachable, match="response is too large"):
+        await store.request("kv/txn", {"success": [{"request_range": {"key": "YQ=="}}] * 100})
+
+
 async def test_keys_survive_a_stop_long_after_the_last_write(witness: WitnessServer, store: Etcd) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(key_file, "time", SimpleNamespace(time=lambda: time.time() - 60))
