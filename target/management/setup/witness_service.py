@@ -17,7 +17,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored, Uint16
-from storage_model.options.address import Address, is_loopback, is_wildcard_address, peer_address
+from storage_model.options.address import Address, is_loopback, peer_address
 from storage_model.process.service import sd_notify
 from storage_model.process.tcp import log_accept_failures
 from target.management.setup.options import WITNESS_PORT
@@ -130,7 +130,11 @@ class WitnessDirectory:
         return _Identity.generate(host, listen or host, port or WITNESS_PORT)
 
     def _load(self) -> _Identity | None:
-        if (data := self._files.read_secret(IDENTITY_FILE)) is None:
+        try:
+            data = self._files.read_secret(IDENTITY_FILE)
+        except UserError as error:
+            raise error.followed_by("run the command as the user of the witness, or with sudo") from None
+        if data is None:
             return None
         try:
             settings, _, pem = data.decode().partition("\n")
@@ -204,7 +208,8 @@ def _parse_host(text: str) -> str:
     """Return the value of ``--address`` in its canonical form. Raises UserError."""
     host = text.lower().removeprefix("[").removesuffix("]")
     address = peer_address(host)
-    if is_wildcard_address(str(address)) or "%" in host or not (address or _HOST_NAME.fullmatch(host)):
+    is_valid = not (address.is_unspecified or address.is_multicast) if address else _HOST_NAME.fullmatch(host)
+    if not is_valid or "%" in host:
         raise UserError(
             f"--address {text}: the sites cannot connect to that",
             fix="give the IP address or host name at which they reach this machine, such as 192.0.2.9; a port is set"
