@@ -5,10 +5,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self, TypeVar
 
-from scripts.harness.arrays import Program, Shim
+from scripts.harness.arrays import Program
 from storage_model.errors import UserError
 
 _ProgramT = TypeVar("_ProgramT", bound=Program)
+_FORMER_COMMANDS = {"serve": ["pairvol-array"], "shim": ["pairvol-shim"], "cci": ["pairctl"]}
+"""The executables that older builds have instead of these subcommands. Their ``pairctl`` has all others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,23 +23,24 @@ class Build:
     @classmethod
     def installed_in(cls, bin_directory: Path) -> Self:
         """Return the build with the commands in ``bin_directory``. Raises UserError."""
-        if not (bin_directory / "pairvol serve").exists():
-            raise UserError(f"--against {bin_directory}: no pairvol serve there; give a virtual environment's bin")
+        if not (bin_directory / "pairvol").exists():
+            raise UserError(f"--against {bin_directory}: no pairvol there; give a virtual environment's bin")
         return cls("other", bin_directory.absolute())
 
-    @property
-    def cli(self) -> tuple[str, ...]:
-        return self._installed("pairvol") or (sys.executable, "-m", "target")
+    def get_command(self, *arguments: str) -> tuple[str, ...]:
+        """Return the command line that runs ``pairvol`` with ``arguments`` in this build."""
+        if self.bin_directory is None:
+            return sys.executable, "-m", "target", *arguments
+        words = ["pairvol", *arguments]
+        if (self.bin_directory / "pairvol-array").exists():
+            words[:2] = _FORMER_COMMANDS.get(words[1], ["pairctl", words[1]])
+        program = str(self.bin_directory / words[0])
+        return "env", "--unset=PYTHONPATH", program, *words[1:]  # PYTHONPATH names this checkout
 
     def select(self, program: _ProgramT) -> _ProgramT:
         """Make an array or a shim run the code of this build, and return it."""
-        program.installed_command = self._installed("pairvol shim" if isinstance(program, Shim) else "pairvol serve")
+        program.installed_command = self.get_command(program.subcommand) if self.bin_directory else ()
         return program
-
-    def _installed(self, command: str) -> tuple[str, ...]:
-        if self.bin_directory is None:
-            return ()
-        return "env", "--unset=PYTHONPATH", str(self.bin_directory / command)  # PYTHONPATH names this checkout
 
 
 THIS_BUILD = Build("this")

@@ -84,7 +84,7 @@ class Setup:
 
     async def cli(self, array: MeasuredArray, *arguments: str, expected_status: int = 0) -> None:
         """Run the build's pairvol. Raises ProcessFailed."""
-        completed = await run_to_end([*self.build.cli, "-a", str(array.state), *arguments], TIMEOUT_SECONDS)
+        completed = await run_to_end([*self.build.get_command(*arguments), "-a", str(array.state)], TIMEOUT_SECONDS)
         if completed.status != expected_status:
             raise ProcessFailed(f"pairvol {' '.join(arguments)}: exit status {completed.status}: {completed.error}")
 
@@ -134,7 +134,7 @@ async def _command_cpu_seconds(setup: Setup, array: MeasuredArray, idle_share: f
     samples = []
     for _ in range(5):
         before = array.cpu_seconds()
-        elapsed = await _time(setup.cli(array, "volchk", "v0", "-ss", expected_status=_VOLCHK_P_VOL_IN_PAIR))
+        elapsed = await _time(setup.cli(array, "cci", "pairvolchk", "v0", "-ss", expected_status=_VOLCHK_P_VOL_IN_PAIR))
         samples.append(array.cpu_seconds() - before - idle_share * elapsed)
     return max(0, median(samples))
 

@@ -13,7 +13,7 @@ from scripts.harness.processes import Completed
 from tests.matrix.cli_threads import get_parser
 from tests.matrix.installation import Installation, Property, Violation
 
-TAKEOVER_SUCCESSES = (0, 1, 2, 4)
+_TAKEOVER_SUCCESSES = (0, 1, 2, 4)
 _CONFIRMATIONS = ("--force", "--overwrite", "--incomplete")
 _SELF_HEALING_SECONDS = 2.0
 """Time for which the findings must stay the same before the operator follows their advice."""
@@ -30,12 +30,12 @@ def has_option(line: str, *option: str) -> bool:
 def is_success(line: str, done: Completed) -> bool:
     if line.startswith("volume accept"):  # 1 means that the store is accepted, but its replica needs a resync
         return done.status in (0, 1)
-    return done.status in (TAKEOVER_SUCCESSES if line.startswith("takeover") else (0,))
+    return done.status in (_TAKEOVER_SUCCESSES if line.startswith("cci horctakeover") else (0,))
 
 
 def find_confirmation(line: str, refusal: str) -> str:
     """Return the option that ``refusal`` advises to add to ``line``, or "". Advice for other commands is ignored."""
-    text = re.sub(rf"pairvol (?!{line.split()[0]})[^;,\n]*", "", refusal)
+    text = re.sub(rf"pairvol (?!{' '.join(line.split()[:2])})[^;,\n]*", "", refusal)
     return next((each for each in _CONFIRMATIONS if each in text and each not in line and has_option(line, each)), "")
 
 
@@ -43,8 +43,8 @@ async def run_confirmed(installation: Installation, site: ManagedSite, line: str
     """Run ``line``, and repeat it with each confirmation that a refusal advises. ``warning`` came with the line."""
     while True:
         words = line.split()
-        is_prompted = words[0] == "takeover" and "--force" in words and has_option(line, "--yes-i-know", words[1])
-        done = await installation.cli(site, f"{line} --yes-i-know {words[1]}" if is_prompted else line)
+        is_prompted = line.startswith("cci horctakeover") and "--force" in words
+        done = await installation.cli(site, f"{line} --yes-i-know {words[2]}" if is_prompted else line)
         if is_success(line, done) or not (option := find_confirmation(line, done.error)):
             break
         line, warning = f"{line} {option}", f"{warning} {done.output} {done.error}"
@@ -55,7 +55,7 @@ async def run_confirmed(installation: Installation, site: ManagedSite, line: str
 
 def _accept_losses(installation: Installation, line: str, warning: str) -> None:
     installation.confirmed += warning
-    if re.search(r"\b(writes|data)\b", warning) and not line.startswith("create"):  # it keeps the current replica
+    if re.search(r"\b(writes|data)\b", warning) and "paircreate" not in line:  # it keeps the current replica
         installation.db.contents.allow_older()
     for snapshot in installation.snapshots:
         snapshot.may_be_lost |= "snapshot" in warning and snapshot.volume is installation.db

@@ -108,8 +108,8 @@ class _Trial:
         await installation.add_volumes(is_db_paired=state.is_db_paired_at_first)
         if self._invocation.prepare is not None:
             await self._invocation.prepare(installation)
-        if installation.kind is Kind.QUORUM and self._invocation.command not in ("create", "resync"):
-            await installation.must(installation.sites.berlin, "split db")
+        if installation.kind is Kind.QUORUM and self._invocation.arms_quorum_disk:
+            await installation.must(installation.sites.berlin, "pair split db")
         await installation.db.host.log_out()
         await state.enter()
         if state.is_db_usable:

@@ -12,20 +12,10 @@ from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES
 from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind, Snapshot
 
 READ_ONLY_COMMANDS = {
-    *(
-        "array",
-        "config show",
-        "curchk",
-        "display",
-        "events",
-        "evtwait",
-        "site list --credentials",
-        "health",
-        "host list",
-    ),
-    *("job list", "profile", "snapshot list", "status", "volchk", "volume list", "wait", "watch"),
+    *("health", "status", "events", "pair wait", "volume list", "host list", "snapshot list", "site list", "job list"),
+    *("config show", "config profile", "cci pairdisplay", "cci pairvolchk", "cci paircurchk", "cci pairevtwait"),
 }
-"""The commands that need no invocation."""
+"""The commands that log in to an array, but need no invocation."""
 
 Effect = Callable[[Installation, ManagedSite], Awaitable[bool]]
 """A function that returns True if a site shows the effect of a command."""
@@ -67,6 +57,8 @@ class Invocation:
     """True if the purpose of the command is to take ``db`` from its host."""
     suspends_failover: bool = False
     """True if the plan announces that automatic failover stops. If a site then fails, all hosts may have to wait."""
+    arms_quorum_disk: bool = True
+    """False if ``prepare`` leaves the pair in a state that does not allow a split."""
 
     @property
     def command(self) -> str:
@@ -92,12 +84,12 @@ async def _export(installation: Installation) -> None:
 
 
 async def _split(installation: Installation) -> None:
-    await installation.must(installation.sites.berlin, "split db")
+    await installation.must(installation.sites.berlin, "pair split db")
 
 
 async def _delete_pair(installation: Installation) -> None:
     await installation.db.host.log_out()
-    assert not (await run_confirmed(installation, installation.sites.berlin, "delete db")).status
+    assert not (await run_confirmed(installation, installation.sites.berlin, "cci pairsplit -S db")).status
     installation.confirmed = ""
 
 
@@ -169,7 +161,7 @@ def _is_exported(name: str) -> Effect:
 
 def _has_pair(*states: str) -> Effect:
     async def has_pair(installation: Installation, site: ManagedSite) -> bool:
-        pairs = await installation.query(site, "display")
+        pairs = await installation.query(site, "cci pairdisplay")
         return any(each["volume"] == "db" and {each["state"], each["role"]} & set(states) for each in pairs)
 
     return has_pair
@@ -202,9 +194,25 @@ async def _serves_as_p_vol(installation: Installation, site: ManagedSite) -> boo
     return path is not None and path.is_active and await _has_pair("P-VOL")(installation, site)
 
 
+def _resync(name: str, line: str, effect: Effect, *sites: str) -> Invocation:
+    """Return an invocation that starts from a split pair."""
+    return Invocation(
+        name,
+        line,
+        effect,
+        Scope.UNTIL_RECOVERY,
+        prepare=_split,
+        kinds=PAIRED,
+        sites=sites,
+        excluded_states=("joining",),
+        arms_quorum_disk=False,
+    )
+
+
 _NODE = "iqn.2026-11.org.example:node"
 _MANAGED = frozenset(Kind) - {Kind.ENCRYPTED}
 _MIRRORING = ("suspended", "resyncing", "joining")
+_PASSIVE = frozenset({Kind.REPLICATED})
 _ONE_KIND = frozenset({Kind.STRETCHED})
 """For commands whose behaviour does not depend on the kind of a volume."""
 
@@ -313,45 +321,30 @@ INVOCATIONS = [
     Invocation(
         "witness-remove", "witness remove", kinds=_ONE_KIND, follow_up="witness set {witness}", suspends_failover=True
     ),
-    Invocation("reload", "reload"),
+    Invocation("reload", "config reload"),
+    Invocation("split", "pair split db", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=PAIRED),
+    Invocation("split-writable", "pair split db --writable", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=_PASSIVE),
+    _resync("resync", "pair resync db", _has_pair("COPY", "PAIR"), "berlin", "paris"),
+    _resync("resync-from", "pair resync db --from berlin", _has_pair("COPY", "PAIR"), "berlin", "paris"),
+    Invocation("swap", "pair swap db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
+    Invocation("takeover", "pair takeover db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
+    Invocation("throttle", "pair throttle db 10MiB", kinds=_ONE_KIND),
+    Invocation("verify", "volume verify db", kinds=PAIRED - {Kind.QUORUM}, sites=("berlin",)),
+    Invocation("activate", "volume activate db", kinds=_ONE_KIND, needed_in=()),
+    Invocation("fault", "fault db none", kinds=_ONE_KIND, needed_in=()),
     Invocation(
-        "create",
-        "create db",
+        "cci-create",
+        "cci paircreate db",
         _has_pair("COPY", "PAIR"),
         Scope.UNTIL_RECOVERY,
         prepare=_delete_pair,
         kinds=PAIRED,
         sites=("berlin",),
         excluded_states=(*_MIRRORING, "host-at-unreachable-peer", "host-dead"),
+        arms_quorum_disk=False,
     ),
-    Invocation("split", "split db", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=PAIRED - {Kind.QUORUM}),
-    Invocation(
-        "split-writable", "split db -rw", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=frozenset({Kind.REPLICATED})
-    ),
-    Invocation(
-        "resync",
-        "resync db",
-        _has_pair("COPY", "PAIR"),
-        Scope.UNTIL_RECOVERY,
-        prepare=_split,
-        kinds=PAIRED,
-        sites=("berlin",),
-        excluded_states=("joining",),
-    ),
-    Invocation(
-        "resync-swap",
-        "resync db --swap",
-        _serves_as_p_vol,
-        Scope.UNTIL_RECOVERY,
-        prepare=_split,
-        kinds=PAIRED,
-        sites=("paris",),
-        excluded_states=("joining",),
-    ),
-    Invocation("delete", "delete db", _has_pair("SMPL"), Scope.UNTIL_RECOVERY, kinds=PAIRED),
-    Invocation("takeover", "takeover db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
-    Invocation("verify", "verify db --wait", kinds=PAIRED - {Kind.QUORUM}, sites=("berlin",)),
-    Invocation("rate", "rate db 10MiB", kinds=_ONE_KIND),
-    Invocation("activate", "activate 0", kinds=_ONE_KIND, needed_in=()),
-    Invocation("fault", "fault 0 none", kinds=_ONE_KIND, needed_in=()),
+    Invocation("cci-split", "cci pairsplit db", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=_PASSIVE),
+    _resync("cci-swap", "cci pairresync db --swap", _serves_as_p_vol, "paris"),
+    Invocation("cci-delete", "cci pairsplit -S db", _has_pair("SMPL"), Scope.UNTIL_RECOVERY, kinds=PAIRED),
+    Invocation("cci-takeover", "cci horctakeover db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=_PASSIVE),
 ]

@@ -164,7 +164,7 @@ class Installation:
             await self.link.listen()
             self.route_link()
         if has_link_proxy or copy_rate:
-            await self.must(berlin, "reload")
+            await self.must(berlin, "config reload")
         await paris.start()
         await self.sites.linked()
 
@@ -182,7 +182,7 @@ class Installation:
         if self.kind is Kind.ENCRYPTED:
             settings = f'name = "db"\nlun = 0\nsize = "{VOLUME_BYTES}"\nfile = "{file}"\nencrypted = true'
             self._configuration.write_text(f"[array]\n[[volumes]]\n{settings}\n")
-            await self.must(berlin, "reload")
+            await self.must(berlin, "config reload")
         else:
             options = self.kind.options if is_db_paired else "--quorum" * ("--quorum" in self.kind.options)
             await self.must(berlin, f"volume add db {VOLUME_BYTES} --lun 0 --file {file} {options}")

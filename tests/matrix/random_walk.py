@@ -224,10 +224,10 @@ class _Walk:
         await self._run(self._random.choice(("site rekey link", "site reconnect")))
 
     async def _move_p_vol(self) -> None:
-        await self._run("takeover db")
+        await self._run("pair swap db")
 
     async def _split(self) -> None:
-        await self._run("split db", attempts=1)
+        await self._run("pair split db", attempts=1)
 
     async def _replace_site(self) -> None:
         installation, lost = self._installation, self._pick_site()
@@ -239,13 +239,13 @@ class _Walk:
         await take_over(installation, survivor, lost.site)
         installation.snapshots = [each for each in installation.snapshots if each.site != lost.site]
         (survivor.state / "config.d" / "z-proxy.toml").unlink(missing_ok=True)  # the join must change the address
-        await installation.must(survivor, "reload")
+        await installation.must(survivor, "config reload")
         token = (await run_confirmed(installation, survivor, f"site replace {lost.site} --json")).json()["token"]
         new = await self._install(lost.site)
         new.settings = (await new.pairvol("join", "--json", token)).json()
         setattr(installation.sites, lost.site, new)
         installation.route_link()
-        await installation.must(survivor, "reload")
+        await installation.must(survivor, "config reload")
         await new.start()
         self.counts["replaced sites"] += 1
 

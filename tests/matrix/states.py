@@ -114,7 +114,7 @@ class PeerRestored(State):
         for directory in self._list_directories():
             await run_tool("cp", "--archive", directory, f"{directory}.backup")
         await installation.peer.start()
-        await installation.must(installation.here, "wait other protected -t 30")
+        await installation.must(installation.here, "pair wait other protected -t 30")
 
     async def repair(self) -> None:
         installation = self.installation
@@ -298,7 +298,7 @@ class MovedAway(State):
             (installation.disk / self.moved).rename(installation.directory / "away")
         self.substitute()
         await berlin.start()
-        await installation.must(berlin, "wait other protected -t 30")
+        await installation.must(berlin, "pair wait other protected -t 30")
 
     def substitute(self) -> None:
         """Put something else in the place of ``moved``."""
@@ -419,7 +419,7 @@ class Suspended(State):
     async def enter(self) -> None:
         installation = self.installation
         if (await installation.find_volume(installation.here, "db"))["pair_state"] == "PAIR":
-            await installation.must(installation.sites.berlin, "split db")
+            await installation.must(installation.sites.berlin, "pair split db")
 
 
 class Resyncing(Suspended):
@@ -429,7 +429,7 @@ class Resyncing(Suspended):
     async def enter(self) -> None:
         await super().enter()
         await self.installation.must_write(self.installation.db, range(REGIONS))
-        await self.installation.must(self.installation.sites.berlin, "resync db")
+        await self.installation.must(self.installation.sites.berlin, "pair resync db")
 
 
 class Joining(State):

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from scripts.harness.processes import ROOT, run_to_end
+from target.cli.client import ClientCommand
 from target.cli.table import load_commands
 from tests.matrix.cell import list_cells
 from tests.matrix.commands import INVOCATIONS, READ_ONLY_COMMANDS
@@ -24,14 +25,16 @@ SAMPLE = (
     "snapshot-restore-oldest/store-nearly-full/stretched/berlin",
     "snapshot-restore-newest/store-hung/replicated/paris",
     "snapshot-restore-newest/with-export/quorum/berlin",
-    "delete/store-failing/replicated/berlin",
+    "cci-delete/store-failing/replicated/berlin",
     "takeover/peer-cut-off/replicated/paris",
+    "resync-from/healthy/stretched/paris",
 )
 """The cells of the mutants, and some for each part that can be in an adverse state."""
 
 
 def test_each_command_has_an_invocation_or_is_read_only() -> None:
-    assert {each.name for each in load_commands()} == {each.command for each in INVOCATIONS} | READ_ONLY_COMMANDS
+    on_arrays = {each.name for each in load_commands() if isinstance(each, ClientCommand)}
+    assert on_arrays == {each.command for each in INVOCATIONS} | READ_ONLY_COMMANDS
 
 
 def test_names_of_cells_are_unique_and_include_the_sample() -> None:

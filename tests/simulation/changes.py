@@ -14,7 +14,7 @@ from storage_model.pair.states import PairState
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from tests.simulation.arrays import SimulatedArray
-from tests.simulation.cli_operator import CliOperator
+from tests.simulation.cli_operator import CREATE, DELETE, CliOperator
 from tests.simulation.features import DATA, LOG, Change
 from tests.simulation.sites import Sites
 
@@ -121,11 +121,11 @@ class Changes:
 
     async def _set_group(self, group: tuple[str, ...]) -> None:
         """Delete the pair ``LOG``, move it into or out of the group, and create it again at either array."""
-        await self._repeat(f"delete {LOG}", until_paired=False)
+        await self._repeat(f"{DELETE} {LOG}", until_paired=False)
         if LOG not in group:
             self._sites.images.on_group_left(LOG)
         await _edit_files(self._sites, lambda array: setattr(array, "features", replace(array.features, group=group)))
-        await self._repeat(f"create {LOG} --overwrite", until_paired=True)
+        await self._repeat(f"{CREATE} {LOG} --overwrite", until_paired=True)
         self._operator.group = group
 
     async def _repeat(self, command: str, *, until_paired: bool) -> None:

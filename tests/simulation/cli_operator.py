@@ -11,18 +11,23 @@ from unittest.mock import patch
 
 from storage_model.errors import PairvolError
 from target.cli.arguments import parse_arguments
+from target.cli.table import load_commands
 from tests.simulation.arrays import IQN, PORTAL, SimulatedArray
 from tests.simulation.oracle import Oracle
 from tests.simulation.sites import Sites
 
-_PRINTING_MODULES = [each for name, each in sys.modules.items() if name.startswith("target.cli.commands.")]
+CREATE, SPLIT, RESYNC, TAKEOVER = "cci paircreate", "cci pairsplit", "cci pairresync", "cci horctakeover"
+DELETE = "cci pairsplit -S"
+
+load_commands("cci", "pair", "status")  # an import within a run would escape the patches of ``print``
+_PRINTING_MODULES = [
+    each for name, each in sys.modules.items() if name.startswith(("target.cli.command", "target.cli.client"))
+]
 _UNREACHABLE = 242
 _TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
 _PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
-_ADVISED_OPTION = re.compile(r"\buse (?:takeover )?(--force|--incomplete)\b")
-_ADVISED_RESYNC = re.compile(
-    r"^(?!If it stays suspended).*pairvol pair resync \S+ (--good [ps](?: --force)?)$", re.MULTILINE
-)
+_ADVISED_OPTION = re.compile(r"\b(?:use|take over with|pair takeover \S+) (--force|--incomplete)\b")
+_ADVISED_RESYNC = re.compile(r"^(?!If it stays suspended).*pairvol pair resync \S+ (--from .* --force)$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -72,28 +77,28 @@ class CliOperator:
                 patches.enter_context(patch.object(module, "print", collect, create=True))
             status = await self._sites.operator.start(main())
         self._journal.note("operator", array.name, f"pairvol {command}: exit status {status}")
-        self._journal.outcomes[f"pairvol {command.split()[0]}"] += 1
+        self._journal.outcomes[f"pairvol {_parse(array.name, command).verb}"] += 1
         for line in lines:
             self._journal.note("log", "pairvol", line)
         return Reply(status, "\n".join(lines))
 
     async def is_protected(self, array: SimulatedArray) -> bool:
         """Return True if the array's status says that all pairs survive the loss of either array."""
-        reply = await self.run(array, "status -v")
+        reply = await self.run(array, "cci pairdisplay -v")
         return reply.text.count(_PROTECTED) == len(self._sites.features.pairs)
 
     async def insist(self, array: SimulatedArray, verb: str, name: str) -> bool:
         """Run a command, and add each option that a refusal advises. Return True if pairvol reports success."""
         options: list[str] = []
         while True:
-            if verb == "delete":
+            if verb == DELETE:
                 self._oracle.on_release_sent()
-            if verb == "takeover" and options == ["--force"]:
+            if verb == TAKEOVER and options == ["--force"]:
                 await self._accept_risk_of_takeover(array, name)
             if "--incomplete" in options:
                 self._sites.images.accept_incomplete(array.name)
             reply = await self.run(array, " ".join((verb, name, *options)))
-            if reply.status in (_TAKEOVER_SUCCEEDED if verb == "takeover" else (0,)):
+            if reply.status in (_TAKEOVER_SUCCEEDED if verb == TAKEOVER else (0,)):
                 return True
             advice = _ADVISED_OPTION.search(reply.text)
             if advice is None or advice[1] in options:
@@ -102,29 +107,29 @@ class CliOperator:
 
     async def _accept_risk_of_takeover(self, array: SimulatedArray, name: str) -> None:
         """Excuse lost writes if a replica only may be stale. One that is known to be stale must get a new WWID."""
-        if "may be stale" in (await self.run(array, f"status {name}")).text:
+        if "may be stale" in (await self.run(array, f"cci pairdisplay {name}")).text:
             self._oracle.excuse("forced takeover of a replica that may be stale")
 
     async def repair(self, array: SimulatedArray) -> None:
         """Do what the array's status advises, and create or resync the pairs that were deleted or split."""
         for name in self.names:
-            text = (await self.run(array, f"display {name}")).text
-            if rebuild := re.search(r"^To rebuild .*: pairvol (resync .*)", text, re.MULTILINE):
+            text = (await self.run(array, f"cci pairdisplay {name}")).text
+            if rebuild := re.search(r"^To rebuild .*: pairvol (pair resync .*)", text, re.MULTILINE):
                 await self.run(array, rebuild[1])
             elif "--force && pairvol cci paircreate" in text:
                 self._oracle.excuse("pairvol has announced that the new pair discards data")
-                await self.insist(array, "delete", name)
+                await self.insist(array, DELETE, name)
             elif advice := _ADVISED_RESYNC.search(text):
                 await self._resync(array, name, advice[1], text)
             elif re.search(r"\(L\).*SMPL", text):
-                await self._for_each_pair(array, "create", name, "--overwrite")
+                await self._for_each_pair(array, CREATE, name, "--overwrite")
             elif re.search(r"\(L\).*P-VOL PSUS", text):
-                await self._for_each_pair(array, "resync", name)
+                await self._for_each_pair(array, RESYNC, name)
 
     async def _resync(self, array: SimulatedArray, name: str, options: str, text: str) -> None:
-        if "SPLIT BRAIN" in text or "--force" in options:
+        if "SPLIT BRAIN" in text or "--incomplete" in options:
             self._oracle.excuse("pairvol has announced that the resync discards data")
-        await self._for_each_pair(array, "resync", name, options)
+        await self._for_each_pair(array, "pair resync", name, options)
 
     async def _for_each_pair(self, array: SimulatedArray, verb: str, name: str, options: str = "") -> None:
         """Run a command on a pair or a group. If a group rejects it, run it on each of the group's pairs."""

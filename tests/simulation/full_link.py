@@ -40,7 +40,7 @@ async def saturate_link(sites: Sites, operator: CliOperator) -> None:
     for array in sites.arrays:
         if (share := written[array.name] / rate / _MEASURED_SECONDS) < _MIN_SHARE:
             journal.violated(f"full link ({load}): the host at {array.name} got {share:.0%} of it")
-    if (reply := await operator.run(random.choice(sites.arrays), f"split {BULK}")).status:
+    if (reply := await operator.run(random.choice(sites.arrays), f"pair split {BULK}")).status:
         journal.violated(f"full link ({load}): {reply.text}")
     for host in hosts:
         sites.network.kill(host, power=False)

@@ -7,6 +7,7 @@ from contextvars import Context
 from typing import TYPE_CHECKING
 
 from tests.simulation.arrays import SimulatedArray
+from tests.simulation.cli_operator import TAKEOVER
 from tests.simulation.persistent_faults import Fault, Mode, Part
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class InterruptedResync:
 
     async def _insist(self) -> None:
         for name in self._cluster.operator.names:
-            await self._cluster.operator.insist(self._target, "takeover", name)
+            await self._cluster.operator.insist(self._target, TAKEOVER, name)
 
     @property
     def _has_snapshots(self) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 from tests.chaos.stretched.history import Kind
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.changes import Changes
-from tests.simulation.cli_operator import CliOperator
+from tests.simulation.cli_operator import CREATE, DELETE, RESYNC, SPLIT, TAKEOVER, CliOperator
 from tests.simulation.faults import Faults
 from tests.simulation.features import DATA, QUORUM, Change, Schedule
 from tests.simulation.fencers import Fencers
@@ -83,7 +83,7 @@ class StretchedCluster:
     async def _create(self) -> None:
         array = self._random.choice(self.sites.arrays)
         for name in self.operator.names:
-            while (await self.operator.run(array, f"create {name}")).status:  # noqa: ASYNC110 (time is virtual)
+            while (await self.operator.run(array, f"{CREATE} {name}")).status:  # noqa: ASYNC110 (time is virtual)
                 await asyncio.sleep(0.5)
         await asyncio.sleep(0.5)  # until the peer has the new WWID
 
@@ -167,7 +167,7 @@ class StretchedCluster:
         storm = asyncio.create_task(faults.run(random.choice((3.0, 8.0)), random.choice((0.3, 1.0, 3.0))))
         fencing = asyncio.create_task(self._fence_forever()) if self._features.fencing else None
         while self._features.has_operator and not storm.done():
-            await self._change_pairs(random.choice(("split", "resync", "takeover")), insists=False)
+            await self._change_pairs(random.choice((SPLIT, RESYNC, TAKEOVER)), insists=False)
             await asyncio.sleep(random.expovariate(1.0))
         await storm
         faults.heal()
@@ -282,7 +282,7 @@ class StretchedCluster:
         array = suspect if random.random() < 0.6 else self.sites.peer_of(suspect)
         chance = random.random()
         if self._features.has_operator and chance < 0.5:
-            await self._change_pairs(random.choice(("split", "takeover", "takeover", "delete")), insists=True)
+            await self._change_pairs(random.choice((SPLIT, TAKEOVER, TAKEOVER, DELETE)), insists=True)
         elif (chance := random.random()) < 0.5:
             faults.inject(replace(faults.draw((*_STORAGE, Part.WITNESS, *[Part.LINK, Part.ARRAY] * 3)), array=array))
         elif chance < 0.75 and faults.active:
@@ -303,11 +303,11 @@ class StretchedCluster:
             await self.operator.run(array, f"{verb} {name}")
             return
         is_done = await self.operator.insist(array, verb, name)
-        if is_done and verb == "takeover" and all(_spares(fault, array) for fault in self.faults.active):
+        if is_done and verb == TAKEOVER and all(_spares(fault, array) for fault in self.faults.active):
             pairs = [pair for pair in self._pairs if name in ("group", pair)]
             await self._within(
                 STALL_FAILOVER_SECONDS,
-                f"pairvol pair takeover {name} succeeded at {array.name}, but hosts cannot write there",
+                f"pairvol {verb} {name} succeeded at {array.name}, but hosts cannot write there",
                 [self._write_all(array.name, pairs)],
             )
 

@@ -39,8 +39,12 @@ async def rebuild_machine(array: SimulatedArray) -> None:
     await asyncio.sleep(3.0)
 
 
+def resync(name: str, source: SimulatedArray, *options: str) -> str:
+    return " ".join(("pair resync", name, "--from", source.serial, *options, "--force"))
+
+
 async def advised_commands(cluster: StretchedCluster, array: SimulatedArray) -> list[str]:
-    return re.findall(r"pairvol (resync \S+ --good [ps])", (await cluster.operator.run(array, "status")).text)
+    return re.findall(r"pairvol (pair resync \S+ --from .*--force)", (await cluster.operator.run(array, "status")).text)
 
 
 @pytest.mark.parametrize("lost_role", [PairRole.P_VOL, pytest.param(PairRole.S_VOL, marks=pytest.mark.slow)])
@@ -49,12 +53,12 @@ def test_pairs_are_rebuilt_one_by_one_and_then_survive_the_loss_of_the_source(lo
         lost, survivor = lost_and_survivor(cluster, lost_role)
         wwids = {name: control.replica.wwid for name, control in survivor.controls.items()}
         await rebuild_machine(lost)
-        assert (await cluster.operator.run(survivor, f"resync {DATA} --good s")).status
-        assert await advised_commands(cluster, survivor) == [f"resync {DATA} --good p", f"resync {LOG} --good p"]
-        assert (await cluster.operator.run(survivor, f"resync {DATA} --good p --wait")).status == 0
+        assert (await cluster.operator.run(survivor, resync(DATA, lost))).status
+        assert await advised_commands(cluster, survivor) == [resync(DATA, survivor), resync(LOG, survivor)]
+        assert (await cluster.operator.run(survivor, resync(DATA, survivor, "--wait"))).status == 0
         assert lost.controls[LOG].replica.is_rolled_back
-        assert (await cluster.operator.run(lost, f"resync {LOG} --good s --force")).status
-        assert (await cluster.operator.run(lost, f"resync {LOG} --good p")).status == 0
+        assert (await cluster.operator.run(lost, resync(LOG, lost, "--incomplete"))).status
+        assert (await cluster.operator.run(lost, resync(LOG, survivor))).status == 0
         await cluster.wait_until_protected("the rebuilt pairs are not protected")
         assert {name: control.replica.wwid for name, control in lost.controls.items()} == wwids
         survivor.kill(power=False)
@@ -85,7 +89,7 @@ def test_resync_does_not_retire_a_peer_that_is_only_down() -> None:
         down, survivor = lost_and_survivor(cluster, PairRole.S_VOL)
         down.kill(power=False)
         await asyncio.sleep(5.0)
-        assert (await cluster.operator.run(survivor, f"resync {DATA} --good p")).status == 221
+        assert (await cluster.operator.run(survivor, f"cci pairresync {DATA} --good p")).status == 221
         down.start()
 
     assert violations(script) == []
@@ -102,7 +106,7 @@ def test_retired_array_is_refused_and_serves_nothing(informant: str) -> None:
         lost.kill(power=False)
         old_image, old_volumes = lost.state.image(), dict(lost.disk.volumes)
         await rebuild_machine(lost)
-        assert (await cluster.operator.run(survivor, "resync group --good p --wait")).status == 0
+        assert (await cluster.operator.run(survivor, resync("group", survivor, "--wait"))).status == 0
         network.unblock(survivor.name, WITNESS)
         await cluster.wait_until_protected("the rebuilt pairs are not protected")
         await lost.stop()
@@ -115,7 +119,7 @@ def test_retired_array_is_refused_and_serves_nothing(informant: str) -> None:
         await asyncio.sleep(8.0)
         assert all(control.replica.is_rolled_back for control in lost.controls.values())
         assert "has replaced this array" in (await cluster.operator.run(lost, "status")).text
-        assert (await cluster.operator.run(survivor, "resync group --good p")).status
+        assert (await cluster.operator.run(survivor, resync("group", survivor))).status
         lost.kill(power=False)
         lost.state.restore(new_image)
         lost.disk.volumes = new_volumes
@@ -154,14 +158,14 @@ def test_repeated_resync_completes_after_either_array_is_killed(seed: int) -> No
         for _ in range(3):
             if survivor.controls[DATA].replica.state is not PairState.PSUE:
                 break
-            command = asyncio.create_task(cluster.operator.run(survivor, "resync group --good p"))
+            command = asyncio.create_task(cluster.operator.run(survivor, resync("group", survivor)))
             await asyncio.sleep(random.choice((0.03, 0.1, 1.5)) * random.random())
             victim = random.choice((lost, survivor))
             victim.kill(power=False)
             victim.start()
             await command
             await asyncio.sleep(4.0)
-        await cluster.operator.run(survivor, "resync group --good p")
+        await cluster.operator.run(survivor, resync("group", survivor))
 
     assert violations(script, seed, is_group=True) == []
 
@@ -171,16 +175,16 @@ def test_stale_survivor_becomes_the_source_only_by_force_at_either_site() -> Non
 
     async def script(cluster: StretchedCluster) -> None:
         lost, survivor = lost_and_survivor(cluster, PairRole.P_VOL)
-        assert (await cluster.operator.run(lost, f"split {DATA}")).status == 0
+        assert (await cluster.operator.run(lost, f"pair split {DATA}")).status == 0
         await next(host for host in cluster.hosts if host.array == lost.name).complete(Kind.WRITE, DATA, lost.name)
         cluster.oracle.excuse("the only replica with the last writes is lost")
         await rebuild_machine(lost)
         await accept(survivor)
         await asyncio.sleep(3.0)
         for array in (lost, survivor):
-            assert f"resync {DATA} --good s --force" in (await cluster.operator.run(array, f"status {DATA}")).text
-            for command in (f"resync {DATA} --good s", f"resync {DATA}"):
+            assert resync(DATA, survivor, "--incomplete") in (await cluster.operator.run(array, f"status {DATA}")).text
+            for command in (resync(DATA, survivor), f"pair resync {DATA}"):
                 assert (await cluster.operator.run(array, command)).status
-        assert (await cluster.operator.run(lost, f"resync {DATA} --good s --force")).status == 0
+        assert (await cluster.operator.run(lost, resync(DATA, survivor, "--incomplete"))).status == 0
 
     assert violations(script) == []

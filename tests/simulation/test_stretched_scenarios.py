@@ -8,6 +8,7 @@ from storage_model.pair.states import PairRole
 from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.data_path.read_batch import ReadBatches
 from tests.chaos.stretched.history import Kind
+from tests.simulation.cli_operator import CREATE, DELETE
 from tests.simulation.features import DATA, Features
 from tests.simulation.multipath import BLOCKS
 from tests.simulation.persistent_faults import Fault, Mode, Part
@@ -96,12 +97,12 @@ def test_pair_reconnects_after_standalone_array_deletes_it_in_a_split_brain() ->
         cluster.faults.inject(Fault(Part.LINK, Mode.DEAD, loser))
         cluster.faults.repair(Fault(Part.ARRAY, Mode.STALLED, loser))
         await asyncio.sleep(3.0)
-        assert await operator.insist(loser, "delete", DATA)
+        assert await operator.insist(loser, DELETE, DATA)
         cluster.faults.repair_all()
         await asyncio.sleep(3.0)
-        assert (await operator.run(winner, f"delete {DATA}")).status == 0
+        assert (await operator.run(winner, f"{DELETE} {DATA}")).status == 0
         await asyncio.sleep(1.0)
-        assert (await operator.run(winner, f"create {DATA} --overwrite")).status == 0
+        assert (await operator.run(winner, f"{CREATE} {DATA} --overwrite")).status == 0
 
     assert violations(script, 0) == []
 
@@ -129,14 +130,14 @@ def test_held_commands_fail_if_their_replica_loses_the_wwid(uses_leases: bool) -
         node = next(host for host in cluster.hosts if host.array == winner.name)
         for lba in range(BLOCKS):
             await node.complete(Kind.WRITE, DATA, winner.name, lba)
-        assert await cluster.operator.insist(winner, "delete", DATA)
+        assert await cluster.operator.insist(winner, DELETE, DATA)
         node = next(host for host in cluster.hosts if host.array == loser.name)
         held = asyncio.gather(*(node.complete(Kind.READ, DATA, loser.name, lba) for lba in range(BLOCKS)))
         await asyncio.sleep(1.0)
         cluster.faults.repair_all()
         await held
         cluster.sites.network.unblock(loser.name, WITNESS)
-        assert (await cluster.operator.run(winner, f"create {DATA} --overwrite")).status == 0
+        assert (await cluster.operator.run(winner, f"{CREATE} {DATA} --overwrite")).status == 0
 
     assert violations(script, 0, uses_leases=uses_leases) == []
 

@@ -89,5 +89,5 @@ async def test_seven_commands_suffice_for_a_protected_volume(
         await machines["witness"].run(*qemu_io(qemu, host, "paris", "read -P 0x5a 0 1M"))
         host["chap"]["secret"] = "not the right one"
         await machines["witness"].run(*qemu_io(qemu, host, "paris", "read 0 1M"), status=1)
-        await enter("paris", "pairvol", "wait", "shop", "protected")
+        await enter("paris", "pairvol", "pair", "wait", "shop", "protected", "-t", "60")
         assert re.search("^certificate_file = .*link.crt", await enter("paris", "pairvol", "config", "show"), re.M)

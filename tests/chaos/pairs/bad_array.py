@@ -2,7 +2,7 @@
 
 Methods are patched in this process only; the product contains no mutant code.
 
-Usage: ``python -m tests.chaos.pairs.bad_array VARIANT ARRAY_ARGUMENT...``
+Usage: ``python -m tests.chaos.pairs.bad_array serve VARIANT ARRAY_ARGUMENT...``
 """
 
 import itertools

@@ -13,7 +13,7 @@ import pytest
 
 from scripts.benchmark import __main__ as command
 from scripts.benchmark import operations, scale
-from scripts.benchmark.builds import THIS_BUILD
+from scripts.benchmark.builds import THIS_BUILD, Build
 from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
@@ -67,10 +67,19 @@ def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp
     assert processes_in(directory) == [] and list(directory.iterdir()) == []
 
 
+def test_older_build_is_run_by_its_former_executables(tmp_path: Path) -> None:
+    for name in ("pairvol", "pairvol-array"):
+        (tmp_path / name).touch()
+    build = Build.installed_in(tmp_path)
+    assert [
+        " ".join(build.get_command(*line.split())[2:]) for line in ("serve", "cci pairvolchk", "snapshot list")
+    ] == [f"{tmp_path}/{line}" for line in ("pairvol-array", "pairctl pairvolchk", "pairctl snapshot list")]
+
+
 def test_other_build_runs_without_the_modules_of_this_checkout(
     tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    array, results = tmp_path / "pairvol serve", tmp_path / "results.json"
+    array, results = tmp_path / "pairvol", tmp_path / "results.json"
     array.write_text(f'#!/bin/sh\necho "[$PYTHONPATH]" >{tmp_path}/path\nexec {sys.executable} -m target "$@"\n')
     array.chmod(0o755)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -150,7 +159,7 @@ async def test_sigterm_stops_the_servers_and_removes_the_volumes(tools: None, tm
         ("--rounds=0", "at least 1"),
         ("--directory=/none", "not a writable"),
         ("--size=2", "at most 1"),
-        ("--against=/none", "no pairvol serve"),
+        ("--against=/none", "no pairvol there"),
     ],
 )
 def test_invalid_argument_is_rejected(argument: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:

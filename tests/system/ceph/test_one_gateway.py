@@ -254,7 +254,7 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
         await a.write(0, 256, X)
         await a.kill()
         await b.until(0, PairState.PSUE)
-        assert (await cli(b.port, "takeover", "data", "--force", "--yes-i-know", "data"))[0] == 2
+        assert (await cli(b.port, "cci", "horctakeover", "data", "--force", "--yes-i-know", "data"))[0] == 2
         assert await content() == data + data + X
         assert "belongs to a pair at array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
     finally:

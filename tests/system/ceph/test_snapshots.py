@@ -104,11 +104,11 @@ async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: G
         await a.control(0, PairOut.SPLIT)
         for index in range(32):
             await a.write(0, index * 2048, Y * 256)
-        await cli(a.port, "resync", "data")  # its commit continues if Ceph makes the command time out
+        await cli(a.port, "pair", "resync", "data")  # its commit continues if Ceph makes the command time out
         await wait_until(lambda: begins_with(Y), within=SECONDS, what="the first copied region")
         await a.kill()
         await b.until(0, PairState.PSUE)
-        await cli(b.port, "takeover", "data", "--force", "--yes-i-know", "data")
+        await cli(b.port, "pair", "takeover", "data", "--force")
         await wait_until(is_readable, within=SECONDS, what="the restore")
         assert await content() == X + X
         assert b.session is not None
@@ -133,7 +133,7 @@ async def test_snapshot_of_a_shared_image_survives_a_failover_but_not_a_sanitize
     one, two = await gateways.start(1, "--state-dir", str(state)), await gateways.start(2)
     assert await one.write(0, X) == GOOD
     await succeed(state, "snapshot", "create", name, "one")
-    assert (await cli(gateways.arrays[2].port, "activate", "0"))[0] == 0
+    assert (await cli(gateways.arrays[2].port, "volume", "activate", "0"))[0] == 0
     await two.until(GOOD)
     assert await two.write(0, Y) == GOOD
     status, _, error = await local_cli(state, "snapshot", "create", name, "two")

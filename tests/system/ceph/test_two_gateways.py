@@ -29,8 +29,8 @@ async def test_gateways_present_one_lu_with_active_and_standby_paths(gateways: G
     assert (await one.write(0, X), await two.write(0, Y), await two.execute(bytes(6))) == (GOOD, STANDBY, STANDBY)
     assert await two.groups() == {1: OPTIMIZED, 2: STANDS_BY}
     port = gateways.arrays[2].address[1]
-    assert f"rbd:{gateways.image} (standby)" in (await cli(port, "array"))[1]
-    assert await cli(port, "activate", "0") == (0, "LUN 0: this gateway is now active\n", "")
+    assert f"rbd:{gateways.image} (standby)" in (await cli(port, "status", "-v"))[1]
+    assert await cli(port, "volume", "activate", "0") == (0, "volume volume0: this gateway is now active\n", "")
     assert result_of(await one.session.execute(0, bytes(6))) == (6, 0x2A06)
     assert (await one.groups(), await two.read(0)) == ({1: STANDS_BY, 2: OPTIMIZED}, X)
     await gateways.arrays[2].end_by(signal.SIGTERM)

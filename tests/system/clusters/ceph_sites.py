@@ -49,10 +49,10 @@ class CephSites(Sites):
 
     async def until_whole(self) -> None:
         async def both_there() -> bool:
-            shown = "".join([await self.cli(site, "array") for site in SITES])
+            shown = "".join([await self.cli(site, "status", "-v") for site in SITES])
             return "(active)" in shown and "(standby)" in shown
 
         await wait_until(both_there, within=90, what="an active gateway, and one that stands by")
 
     async def move_p_vol(self, site: int) -> None:
-        await self.cli(site, "activate", "0")
+        await self.cli(site, "volume", "activate", "0")

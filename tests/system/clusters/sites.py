@@ -27,8 +27,6 @@ SITES = (0, 1)
 THIRD_PLACE = "10.97.0.9"
 _WITNESS = f"http://{THIRD_PLACE}:2379"
 _MIRRORING_SECONDS = 90.0
-_SWAPPED = 1
-"""Exit status of ``pairvol pair takeover`` after a role swap."""
 
 
 def portal(site: int) -> str:
@@ -68,7 +66,7 @@ class Sites:
         for site in SITES:
             self._arrays.append(await self._make_array(site).start())
         await wait_until(self._linked, within=READY_SECONDS, what="the arrays' link")
-        await self.cli(0, "create", PAIR, "--no-copy")
+        await self.cli(0, "cci", "paircreate", PAIR, "--no-copy")
 
     async def stop(self) -> None:
         await asyncio.gather(*(array.stop() for array in self._arrays))
@@ -172,11 +170,11 @@ class Sites:
         return await self._machines[site].run(*command, *arguments, status=status)
 
     async def _linked(self) -> bool:
-        return all(unit["link_up"] for unit in json.loads(await self.cli(0, "status", "--json")))
+        return all(unit["link_up"] for unit in json.loads(await self.cli(0, "cci", "pairdisplay", "--json")))
 
     async def until_whole(self) -> None:
         """Wait until both arrays report PAIR, with the link up and the witness as arbiter."""
-        await asyncio.gather(*(self.cli(site, "wait", PAIR, "PAIR") for site in SITES))
+        await asyncio.gather(*(self.cli(site, "pair", "wait", PAIR, "-t", "60") for site in SITES))
         await self._until_all({"state": "PAIR", "link_up": True, "arbiter": "witness"}, SITES)
 
     async def until_without_witness(self) -> None:
@@ -195,14 +193,14 @@ class Sites:
         await wait_until(reached, within=_MIRRORING_SECONDS, what=f"{wanted} at sites {sites}")
 
     async def _pair(self, site: int) -> dict[str, object]:
-        (pair,) = json.loads(await self.cli(site, "status", "--json"))
+        (pair,) = json.loads(await self.cli(site, "cci", "pairdisplay", "--json"))
         assert isinstance(pair, dict)
         return pair
 
     async def move_p_vol(self, site: int) -> None:
         """Move the P-VOL to ``site``, unless it is already there."""
         if (await self._pair(site))["role"] != "P-VOL":
-            await self.cli(site, "takeover", PAIR, status=_SWAPPED)
+            await self.cli(site, "pair", "swap", PAIR)
             await self.until_whole()
 
 

@@ -15,7 +15,7 @@ from tests.system.linux.network import Namespace, Network
 
 WITNESSES = ("192.0.2.9", "192.0.2.10")
 _COMMAND_SECONDS = 180.0
-_SERVICE = re.compile(r"systemctl (enable --now|restart|stop|start) pairvol serve")
+_SERVICE = re.compile(r"systemctl (enable --now|restart|stop|start) pairvol")
 
 
 async def start_witnesses(network: Network, directory: Path) -> list[ChildProcess]:

@@ -48,7 +48,7 @@ class PairInNetwork:
         await wait_until(self._linked, within=READY_SECONDS, what="the arrays' link")
 
     async def _linked(self) -> bool:
-        return all(unit["link_up"] for unit in json.loads(await self.cli(0, "status", "--json")))
+        return all(unit["link_up"] for unit in json.loads(await self.cli(0, "cci", "pairdisplay", "--json")))
 
     async def stop(self) -> None:
         await asyncio.gather(*(array.stop() for array in self._arrays))
@@ -68,7 +68,7 @@ class PairInNetwork:
 
     async def both_wait(self, state: str, pair: str = PAIR) -> None:
         """Wait until both arrays report ``state`` for the pair. Fails on timeout."""
-        await asyncio.gather(*(self.cli(site, "wait", pair, state) for site in (0, 1)))
+        await asyncio.gather(*(self.cli(site, "pair", "wait", pair, state, "-t", "60") for site in (0, 1)))
 
     def logs(self) -> str:
         return "\n".join(f"{array.name}:\n{array.process.log_tail(30)}" for array in self._arrays)

@@ -22,7 +22,7 @@ async def test_takeover_during_a_resync_gives_a_clean_ext4(
     pair = PairInNetwork(network, linux_directory / "resync")
 
     async def count_left() -> int:
-        (status,) = json.loads(await pair.cli(0, "status", DATA_PAIR, "--json"))
+        (status,) = json.loads(await pair.cli(0, "cci", "pairdisplay", DATA_PAIR, "--json"))
         return int(status["differing_bytes"])
 
     async def is_partly_copied() -> bool:
@@ -30,19 +30,19 @@ async def test_takeover_during_a_resync_gives_a_clean_ext4(
 
     try:
         await pair.start()
-        await pair.cli(0, "create", DATA_PAIR, "--wait")
+        await pair.cli(0, "cci", "paircreate", DATA_PAIR, "--wait")
         step = await guest.start("site_lost_in_resync.sh", _SITES)
         await step.announces("flushed")
         await pair.kill(1)
         await step.tell("left")
         await step.announces("changed")
-        await pair.cli(0, "rate", DATA_PAIR, "1MiB")
+        await pair.cli(0, "pair", "throttle", DATA_PAIR, "1MiB")
         dirty_bytes = await count_left()
         await pair.restart(1)
         await wait_until(is_partly_copied, within=60, what="the resync")
         await pair.kill(0)
-        await pair.cli(1, "wait", DATA_PAIR, "PSUE")
-        await pair.cli(1, "takeover", DATA_PAIR, "--force", "--yes-i-know", DATA_PAIR, status=2)
+        await pair.cli(1, "pair", "wait", DATA_PAIR, "suspended", "-t", "60")
+        await pair.cli(1, "pair", "takeover", DATA_PAIR, "--force")
         await step.tell("taken")
         await step.ended()
     finally:

@@ -17,8 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 async def with_two_paths(guest: Guest, pair: PairInNetwork, script: str) -> Step:
     """Create the data pair with its P-VOL at site 0, and start a script with a path to each array."""
     await pair.start()
-    await pair.cli(0, "create", DATA_PAIR)
-    await pair.both_wait("PAIR", DATA_PAIR)
+    await pair.cli(0, "cci", "paircreate", DATA_PAIR)
+    await pair.both_wait("in-sync", DATA_PAIR)
     where = {f"TARGET_{site}": TARGETS[site] for site in (0, 1)} | {f"PORTAL_{site}": portal(site) for site in (0, 1)}
     return await guest.start(script, where)
 
@@ -47,8 +47,8 @@ async def test_p_vol_moves_under_io(guest: Guest, network: Network, linux_direct
     pair = PairInNetwork(network, linux_directory / "moving")
     async with two_paths(guest, pair) as step:
         for site in (1, 0):
-            await pair.cli(site, "takeover", DATA_PAIR, status=TakeoverResult.SWAP)
-            await pair.both_wait("PAIR", DATA_PAIR)
+            await pair.cli(site, "cci", "horctakeover", DATA_PAIR, status=TakeoverResult.SWAP)
+            await pair.both_wait("in-sync", DATA_PAIR)
             await wait_for_full_pass(step)
 
 
@@ -58,7 +58,7 @@ async def test_array_lost_under_io(guest: Guest, network: Network, linux_directo
     async with two_paths(guest, pair) as step:
         await pair.kill(0)
         force = "--force", "--yes-i-know", DATA_PAIR
-        await pair.cli(1, "takeover", DATA_PAIR, *force, status=TakeoverResult.SVOL)
+        await pair.cli(1, "cci", "horctakeover", DATA_PAIR, *force, status=TakeoverResult.SVOL)
         await wait_for_full_pass(step)
 
 

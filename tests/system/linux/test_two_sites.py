@@ -25,15 +25,15 @@ async def race(pair: PairInNetwork, hosts: list[Step]) -> None:
     # The owner's RELEASE re-arms the pair, in COPY as well as in PAIR.
     await hosts[winner].tell("release")
     assert await hosts[winner].announces("answer") == "GOOD"
-    await pair.both_wait("PSUS")
+    await pair.both_wait("split")
 
 
 async def arm(pair: PairInNetwork) -> None:
     """Start the arrays, then create and split the quorum pair, so that the first RESERVE wins."""
     await pair.start()
-    await pair.cli(0, "create", PAIR)
-    await pair.both_wait("PAIR")
-    await pair.cli(0, "split", PAIR)
+    await pair.cli(0, "cci", "paircreate", PAIR)
+    await pair.both_wait("in-sync")
+    await pair.cli(0, "cci", "pairsplit", PAIR)
 
 
 async def test_reserve_race_has_exactly_one_winner(

@@ -3,7 +3,7 @@
 cd "$PAIRVOL_ROOT"
 export PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 mkfifo "/run/step-$STEP.out"
-"$PAIRVOL_VENV/bin/python" -m initiator_shim --listen "$LISTEN" --array "$ARRAY" --name "$PAIRVOL_NAME" \
+"$PAIRVOL_VENV/bin/python" -m target shim --listen "$LISTEN" --array "$ARRAY" --name "$PAIRVOL_NAME" \
     >"/run/step-$STEP.out" &
 shim=$!
 while read -r line; do
