@@ -128,7 +128,7 @@ class PairControl:
         self.quorum_owner = QuorumOwner(self.pair, group.requests)
         self.growth = Growth(self.pair, group.requests)
         self.forwarding = self.pair.forwarding
-        self.before_resync: Callable[[PairControl, PairRequest], Awaitable[None]] | None = None
+        self.before_resync: Callable[[PairControl, PairRequest], Awaitable[PairRequest]] | None = None
         """Awaited before an operator's resync that names its source, to accept a peer that has lost its state."""
         group.add(self.pair)
 
@@ -339,7 +339,7 @@ class PairControl:
         ``precondition`` is as for :meth:`Requests.request`, and does not apply to a claim.
         """
         if self.before_resync is not None and request.good_side is not Side.NONE and request.claim is None:
-            await self.before_resync(self, request)
+            request = await self.before_resync(self, request)
         if request.claim is None or request.verb is PairVerb.RELEASE:
             return await self.group.requests.request(self.replica.identity.name, request, precondition)
         return await self.quorum_owner.claim(request)

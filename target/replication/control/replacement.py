@@ -11,6 +11,7 @@ The survivor takes three durable steps, which it repeats from the start after a 
 import logging
 from asyncio import Lock
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import replace
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair
@@ -126,27 +127,29 @@ class Replacement:
                     commands[format_resync_command(group.name or name, source, is_incomplete=is_incomplete)] = None
         return tuple(commands)
 
-    async def before_resync(self, control: PairControl, request: PairRequest) -> None:
+    async def before_resync(self, control: PairControl, request: PairRequest) -> PairRequest:
         """Accept a waiting replacement, if any, because ``request`` names the local replica as the resync source.
 
-        Returns when the pair has connected, or after a timeout. Raises PairRefused or VolumeError.
+        Returns the request to execute, when the pair has connected or after a timeout. The acceptance advances the
+        epoch, so the expected one is checked before it. Raises PairRefused or VolumeError.
         """
         replica, deadline = control.replica, self._clock() + REPLACEMENT_WAIT_SECONDS
         is_rebuild = self.has_candidate or replica.record.committed.empty_at == self._serials[1]
         if not is_rebuild or replica.role is PairRole.SMPL:
-            return
+            return request
         if request.good_side is not _side_of(replica):
             raise PairRefused(Refusal.RECORD_LOST)
         if not request.force and _lacks_data(control.group.replicas.values() if request.group else [replica]):
             raise PairRefused(Refusal.STALE)  # the peer's volumes, or its whole state, may still be recoverable
         if not self.has_candidate:
-            return
+            return request
         if request.expected_epoch not in (0, replica.record.committed.epoch):
             raise PairRefused(Refusal.EPOCH_CHANGED)
         async with self._lock:
             if self.has_candidate:  # otherwise a concurrent resync has accepted it
                 await self._accept(deadline, rebuild=False)
         await self._wait_until(lambda: control.pair.handshake.has_peer_caught_up, deadline)
+        return replace(request, expected_epoch=0)
 
     async def accept(self, *, rebuild: bool) -> None:
         """Accept a replacement. Raises PairRefused or VolumeError; ``Peer.accept_replacement`` has the details."""
