@@ -303,6 +303,7 @@ INVOCATIONS = [
         _is_mapped_to_new_host,
         needed_in=("healthy", "peer-down"),
     ),
+    Invocation("host-set", f"host set {_NODE} --near paris", kinds=_ONE_KIND, needed_in=("healthy", "peer-down")),
     Invocation(
         "host-remove", f"host remove {_NODE}", _not(_is_mapped), takes_disk=True, needed_in=("healthy", "peer-down")
     ),

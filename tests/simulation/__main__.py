@@ -37,7 +37,7 @@ def _arguments() -> argparse.ArgumentParser:
         "--seed", type=int, metavar="S", help="run only this seed; with --seeds, the first seed (default: random)"
     )
     parser.add_argument("--minutes", type=float, metavar="M", help="start no seed after M minutes (default: no limit)")
-    parser.add_argument("--active-active", action="store_true", help="run only odd seeds, which have stretched pairs")
+    parser.add_argument("--stretched", action="store_true", help="run only odd seeds, which have stretched pairs")
     parser.add_argument("--keep-going", action="store_true", help="list all failing seeds; do not stop at the first")
     parser.add_argument("--variant", metavar="NAME", help=f"apply a mutant: {', '.join(MUTANTS)}")
     parser.add_argument(
