@@ -15,6 +15,7 @@ from storage_model.health.site_findings import (
     check_overridden,
     check_pair_lists,
     check_site,
+    check_versions,
     check_witness,
 )
 from storage_model.health.snapshot_findings import check_dropped_image, check_snapshots
@@ -22,6 +23,7 @@ from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
+from storage_model.release import Release
 
 _KIND_ORDER = {kind: position for position, kind in enumerate(Kind)}
 
@@ -35,7 +37,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     sites = [local] if peer is None else [local, peer]
     views = _build_views(local, peer, pairs)
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
-    found += check_overridden(local)
+    found += (*check_overridden(local), *check_versions(local))
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     found += _merge(check_hosts(views, local, peer))
@@ -104,11 +106,17 @@ def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
 
 
 def _summarize_sites(local: SiteFacts, peer: SiteFacts | None) -> tuple[SiteSummary, ...]:
-    own = _add_facts(SiteSummary(local.name, local.serial), local)
+    own = _add_facts(SiteSummary(local.name, local.serial, version=_get_version(local.release)), local)
     if (link := local.link) is None:
         return (own,)
-    other = SiteSummary(link.peer_name, link.peer_serial, link.is_up, link.since)
+    other = SiteSummary(
+        link.peer_name, link.peer_serial, link.is_up, link.since, version=_get_version(link.peer_release)
+    )
     return own, other if peer is None else _add_facts(other, peer)
+
+
+def _get_version(release: Release | None) -> str:
+    return "" if release is None else release.version
 
 
 def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from enum import StrEnum
 
 from storage_model.formats import Message
+from storage_model.release import Release
 from storage_model.site_names import name_site
 
 
@@ -143,6 +144,8 @@ class LinkFacts(Message, frozen=True):
     settings_problem: str = ""
     """A message for the operator if the link is up, but a new connection with the current settings would fail."""
     greeting: GreetingFacts | None = None
+    peer_release: Release | None = None
+    """The release that the peer last announced."""
 
     @property
     def peer_name(self) -> str:
@@ -263,6 +266,7 @@ class SiteFacts(Message, frozen=True):
     """The access rules. None just after a change, which the peer may not have applied or reported yet."""
     catalog_problems: tuple[CatalogProblem, ...] = ()
     overridden: tuple[OverriddenValue, ...] = ()
+    release: Release | None = None
 
     @property
     def name(self) -> str:

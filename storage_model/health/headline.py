@@ -8,7 +8,7 @@ from storage_model.health.report import Finding, Health, Level, VolumeSummary, l
 
 def add_headline(health: Health) -> Health:
     """Return ``health`` with the level, title and summary that follow from its findings."""
-    if not health.findings:
+    if all(finding.level is Level.HEALTHY for finding in health.findings):
         return replace(health, summary=_describe_healthy(health))
     first = health.findings[0]
     worst = [finding for finding in health.findings if finding.level is first.level]

@@ -44,6 +44,7 @@ class Kind(StrEnum):
     PEER_LOST_STATE = "peer_lost_state"
     NOT_JOINED = "not_joined"
     LINK_REFUSED = "link_refused"
+    INCOMPATIBLE = "incompatible"
     LINK_DOWN = "link_down"
     DISK_FAILED = "disk_failed"
     DISK_STALLED = "disk_stalled"
@@ -77,6 +78,7 @@ class Kind(StrEnum):
     SNAPSHOT_INVALID = "snapshot_invalid"
     EXPORT_FAILED = "export_failed"
     CERTIFICATE = "certificate"
+    VERSIONS_DIFFER = "versions_differ"
 
 
 _CAUSES = frozenset(
@@ -87,6 +89,7 @@ _CAUSES = frozenset(
         Kind.PEER_LOST_STATE,
         Kind.NOT_JOINED,
         Kind.LINK_REFUSED,
+        Kind.INCOMPATIBLE,
         Kind.LINK_DOWN,
         Kind.LINK_SETTINGS,
         Kind.NOT_APPLIED,
@@ -128,7 +131,10 @@ class Finding(Message, frozen=True):
 
 
 class SiteSummary(Message, frozen=True):
-    """One site. The fields after ``since``, the time of the last link change, are empty unless ``is_reachable``."""
+    """One site. ``since`` is the time of the last link change.
+
+    Unless ``is_reachable``, ``version`` is the one that the site last announced, and the other later fields are empty.
+    """
 
     name: str
     serial: str
@@ -138,6 +144,7 @@ class SiteSummary(Message, frozen=True):
     file_systems: tuple[FileSystemFacts, ...] = ()
     certificates: tuple[CertificateFacts, ...] = ()
     snapshots: tuple[SnapshotFacts, ...] = ()
+    version: str = ""
 
 
 class VolumeSummary(Message, frozen=True):

@@ -11,9 +11,10 @@ from storage_model.health.facts import (
     SiteFacts,
     name_volume,
 )
-from storage_model.health.report import Finding, Fix, Kind, list_names
+from storage_model.health.report import Finding, Fix, Kind, Level, list_names
 from storage_model.health.snapshot_findings import suggest_freeing_space
 from storage_model.options.sizes import format_bytes
+from storage_model.release import Release
 from storage_model.snapshot import compute_reserve_bytes
 
 LOW_SPACE_RATIO = 0.05
@@ -114,11 +115,35 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.LINK_DOWN, peer, "the replacement has not connected yet", detail, site=peer)
         return
     is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
-    detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
-    detail += link.down_reason and f" ({link.down_reason})"
     replace_site = Fix(f"If {peer} is lost for good", f"pairvol site replace {link.peer_argument}")
     fixes = (replace_site,) if is_serving else ()
+    if local.release and link.peer_release and not local.release.can_connect_to(link.peer_release):
+        text = f"cannot connect: it last ran {link.peer_release}, and {local.name} runs {local.release}"
+        older, newer = _order_by_protocol(local.name, local.release, peer, link.peer_release)
+        detail = f"install the version of {newer} at {older}, and restart the array there"
+        yield Finding(Kind.INCOMPATIBLE, peer, text, detail, link.since, site=peer, fixes=fixes)
+        return
+    detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
+    detail += link.down_reason and f" ({link.down_reason})"
     yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
+
+
+def check_versions(local: SiteFacts) -> Iterator[Finding]:
+    """Yield a finding if the connected peer runs another version. That is a risk only if its link protocol differs."""
+    link, own = local.link, local.release
+    if link is None or not link.is_up or own is None or link.peer_release is None or link.peer_release == own:
+        return
+    peer, other = link.peer_name, link.peer_release
+    level, detail = Level.HEALTHY, "install the same version at both sites"
+    if own.newest_protocol != other.newest_protocol:
+        older, newer = _order_by_protocol(local.name, own, peer, other)
+        level, detail = Level.AT_RISK, f"upgrade {older}, because the next upgrade of {newer} may cut it off"
+    yield Finding(Kind.VERSIONS_DIFFER, peer, f"runs {other}, and {local.name} runs {own}", detail, level=level)
+
+
+def _order_by_protocol(site: str, release: Release, peer: str, peer_release: Release) -> tuple[str, str]:
+    """Return both sites, first the one with the older link protocol."""
+    return (site, peer) if release.newest_protocol < peer_release.newest_protocol else (peer, site)
 
 
 def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Finding:

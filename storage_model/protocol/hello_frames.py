@@ -13,6 +13,7 @@ from storage_model.formats import JsonText, Message, required
 from storage_model.pair.generation import Generation
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import Frame, FrameType, Payload
+from storage_model.release import Release
 
 VERSIONS = (4,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
@@ -25,6 +26,8 @@ PROBE_FEATURE = "probe"
 ANY_BLANK_ARRAY = ""
 """The expected identity of a peer that is being replaced: any array that has no pair records is accepted."""
 FEATURES = frozenset({STRETCHED_FEATURE, PROBE_FEATURE})
+_MAX_LISTED_VERSIONS = 8
+_ReleaseName = Annotated[str, Meta(pattern=r"\A[!-~]{0,80}\Z")]
 
 
 class AdvertisedPair(Message, omit_defaults=True, frozen=True):
@@ -76,6 +79,8 @@ class Hello(Payload, frozen=True):
     retired_peers: tuple[str, ...] = ()
     """The identities of the sender's former peers, which were replaced and are never accepted again."""
     target_name: str = ""
+    release: _ReleaseName = ""
+    """The sender's version of pairvol."""
 
     def accepts(self, other: "Hello") -> bool:
         """Return True if the sender of this HELLO accepts the sender of ``other`` as its peer."""
@@ -103,6 +108,14 @@ class _AnyHello(Payload, frozen=True):
     label = "HELLO"
 
     versions: tuple[int, ...]
+    serial: str = ""
+    release: _ReleaseName = ""
+
+
+def read_release(payload: JsonText, serial: str) -> Release | None:
+    """Return the release in a HELLO of any version, if the array ``serial`` has sent it. Raises RemoteProtocolError."""
+    hello = _AnyHello.decode(payload)
+    return Release(hello.release, hello.versions[-_MAX_LISTED_VERSIONS:]) if hello.serial == serial else None
 
 
 def negotiate_version(local: tuple[int, ...], peer: tuple[int, ...]) -> int:
@@ -113,8 +126,8 @@ def negotiate_version(local: tuple[int, ...], peer: tuple[int, ...]) -> int:
     common = set(local) & set(peer)
     if not common:
         raise RemoteProtocolError(
-            f"no common version of the link protocol: the refused array supports {list(peer[:8])}, the refusing one"
-            f" {list(local)}; install the same release of pairvol at both sites",
+            f"no common version of the link protocol: the refused array supports {list(peer[:_MAX_LISTED_VERSIONS])},"
+            f" the refusing one {list(local)}; install the same release of pairvol at both sites",
             0,
         )
     return max(common)

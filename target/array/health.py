@@ -38,8 +38,11 @@ from storage_model.health.report import Health, Kind
 from storage_model.nexus import normalise_name
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
+from storage_model.process.version import VERSION
+from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
+from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.offline_volumes import OfflineCause
 from target.array.remote_sites import RemoteSites
@@ -342,6 +345,7 @@ class HealthMonitor:
             facts, catalog_problems=self._remote.catalog_problems, overridden=self._remote.overridden_values
         )
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
+        facts = replace(facts, release=Release(VERSION, VERSIONS))
         if peer is None:
             return facts
         at_peer = {} if peer_facts is None else {volume.pair: volume for volume in peer_facts.volumes}
@@ -453,6 +457,7 @@ class HealthMonitor:
             retirement=peer.replacement.retirement,
             settings_problem=link.probe.problem,
             greeting=peer.greeting,
+            peer_release=peer.release.latest,
         )
 
     def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:

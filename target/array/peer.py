@@ -15,10 +15,12 @@ from storage_model.pair.generation import Generation
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
-from storage_model.protocol.hello_frames import AdvertisedPair, Hello, PairsUpdate
+from storage_model.process.version import VERSION
+from storage_model.protocol.hello_frames import VERSIONS, AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
+from target.array.peer_release import PeerRelease
 from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.control.alua_sync import AluaSync
@@ -107,8 +109,8 @@ class Peer:
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
         self._barrier = EventBarrier()
         self.shared_target = shared_target
-        hello = Hello(sites.serial, config.peer_serial, (), identity=store.identity, target_name=shared_target.name)
-        self.link = self._create_link(hello, tls)
+        self.release = PeerRelease(store, config.peer_serial)
+        self.link = self._create_link(tls)
         self.replacement = Replacement(self, store, sites, time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
@@ -149,9 +151,10 @@ class Peer:
             asyncio.sleep,
         )
 
-    def _create_link(self, hello: Hello, tls: LinkTls | None) -> LinkTransport:
+    def _create_link(self, tls: LinkTls | None) -> LinkTransport:
+        hello = Hello(self.sites.serial, self._config.peer_serial, (), VERSIONS, self._store.identity, release=VERSION)
         return LinkTransport(
-            hello,
+            replace(hello, target_name=self.shared_target.name),
             self._on_link_up,
             self._on_link_down,
             self._on_frame,
@@ -164,6 +167,7 @@ class Peer:
             get_pairs=lambda: tuple(map(PairControl.describe, self.controls.values())),
             add_history=self._add_history,
             on_identity_refused=self._on_identity_refused,
+            on_release_announced=self.release.on_announced,
             tls=tls,
         )
 
@@ -382,6 +386,7 @@ class Peer:
         for control in self.controls.values():
             await control.stop()
         await self._barrier.reset()
+        await self.release.stop()
         if self._refusal_task is not None:
             await asyncio.gather(self._refusal_task, return_exceptions=True)
 

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
-from storage_model import __version__
 from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
+from storage_model.process.version import VERSION
 from storage_model.protocol.array_report import ArrayReport, FaultReport, SessionReport, UnitReport
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
@@ -52,7 +52,7 @@ def build_array_report(
     return ArrayReport(
         config.iqn,
         config.serial,
-        __version__,
+        VERSION,
         since,
         time.time(),
         tuple(

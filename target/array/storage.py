@@ -18,7 +18,7 @@ from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, d
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
-from target.state.metadata_store import MetadataStore
+from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.state.reserve import fill_reserve
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
@@ -30,8 +30,6 @@ from target.volumes.unflushed_writes import UnflushedWrites
 from target.volumes.volume_identity import write_volume_id
 
 log = logging.getLogger("pairvol.array")
-
-METADATA_FILE = "metadata.sqlite"
 
 
 class Storage:

@@ -4,7 +4,6 @@ import argparse
 from collections.abc import Sequence
 from pathlib import PurePath
 
-from storage_model import __version__
 from storage_model.errors import UserError, did_you_mean
 from target.cli.command import Command
 from target.cli.parser import OneLineParser
@@ -35,6 +34,14 @@ class UsageError(UserError):
     def __init__(self, error: UserError, exit_status: int) -> None:
         super().__init__(error.problem, fix=error.fix)
         self.exit_status = exit_status
+
+
+class _PrintVersion(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
+        from storage_model.process.version import VERSION  # imported lazily: in a checkout, it runs git
+
+        print(parser.prog, VERSION)
+        parser.exit()
 
 
 def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argparse.Namespace:
@@ -104,7 +111,7 @@ def argument_parser(commands: Sequence[Command] | None = None) -> argparse.Argum
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}")
+    parser.add_argument("--version", action=_PrintVersion, nargs=0, help="print the version, with its commit, and exit")
     by_noun = {"": parser.add_subparsers(required=True, metavar="COMMAND")}
     for command in load_commands() if commands is None else commands:
         noun, _, verb = command.name.rpartition(" ")

@@ -41,6 +41,7 @@ from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc
 from target.runtime.signals import handle_signals
 from target.state.drop_in_store import DropInStore
+from target.state.metadata_store import check_state_format
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
 DEFERRED_MODULES = (
@@ -93,8 +94,10 @@ def _merge_files(
 ) -> ArrayConfig:
     """Parse the drop-ins merged over ``--config`` or ``--volume``. With ``--access``, omit the file's access rules."""
     state_dir = _find_state_dir(options, document)
-    if drop_ins is None:
-        drop_ins = {} if state_dir is None else DropInStore(Path(state_dir)).read_all()
+    if drop_ins is None and state_dir is not None:
+        check_state_format(Path(state_dir))
+        drop_ins = DropInStore(Path(state_dir)).read_all()
+    drop_ins = drop_ins or {}
     source = options.config or f"{state_dir}/config.d"
     if options.volume:
         config = _config_from_options(options, state_dir)

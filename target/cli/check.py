@@ -20,9 +20,13 @@ from typing import cast
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.process.version import VERSION
+from storage_model.protocol.hello_frames import VERSIONS
+from storage_model.release import Release
+from storage_model.site_names import name_site
 from target.array.backends import Backend, BackingStore, check_existing_key
 from target.array.offline_volumes import AbsentVolume
-from target.array.storage import METADATA_FILE, Storage
+from target.array.storage import Storage
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_configured_witness, load_secrets
@@ -30,7 +34,7 @@ from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.scsi.device_server import DeviceServer
-from target.state.metadata_store import MetadataStore
+from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.state.state_directory import probe_state_directory
 from target.volumes.file_opening import probe_file
 from target.volumes.store_access import access_store
@@ -47,6 +51,7 @@ async def check_start(config: ArrayConfig) -> None:
         storage = _ProbingStorage(config, metadata, is_running)
         identified = replace(config, serial=metadata.serial)
         await ServedVolumes(identified, storage, DeviceServer({}), {}, lambda replica: None).check()
+        _check_peer_release(config, metadata)
     _check_listeners(config, is_running)
     if config.web is not None and find_spec("prometheus_client") is None:
         raise UserError(
@@ -59,6 +64,22 @@ async def check_start(config: ArrayConfig) -> None:
     for path in config.trace:
         if path != "cdb" and not os.access(Path(path).parent, os.W_OK):
             raise UserError(f"--trace {path}: its directory is missing or not writable")
+
+
+def _check_peer_release(config: ArrayConfig, metadata: MetadataStore) -> None:
+    """Raise UserError if this version could not connect to the one that the peer last announced."""
+    if (link := config.remote_copy) is None:
+        return
+    own, other = Release(VERSION, VERSIONS), metadata.load_peer_release(link.peer_serial)
+    if other is not None and not own.can_connect_to(other):
+        peer = name_site(link.peer_site, link.peer_serial)
+        fix = f"install the version of {peer} here"
+        if own.newest_protocol > other.newest_protocol:
+            fix = (
+                f"first upgrade both sites to a version with link protocol {other.newest_protocol} and a later one,"
+                " or stop both arrays and upgrade them together"
+            )
+        raise UserError(f"version {own} would cut off {peer}, which last ran {other}", fix=fix)
 
 
 @contextmanager

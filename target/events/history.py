@@ -27,8 +27,8 @@ from contextvars import ContextVar
 from itertools import islice, takewhile
 from pathlib import Path
 
-from storage_model import __version__
 from storage_model.management.events import Event, make_printable
+from storage_model.process.version import VERSION
 
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
@@ -233,9 +233,9 @@ class EventHistory:
             self.peer_copy = EventLog(state_dir / "peer-events.jsonl")
         clean_ends = _make_kind("array", _STOPPED), _make_kind("array", _START_FAILED)
         if all(last.kind in clean_ends for last in self.local.list_latest(1)):
-            self._record_lifecycle(logging.INFO, "array starting", f"version {__version__}")
+            self._record_lifecycle(logging.INFO, "array starting", f"version {VERSION}")
         else:
-            cause = f"the previous run ended in a crash, a kill or a power loss; version {__version__}"
+            cause = f"the previous run ended in a crash, a kill or a power loss; version {VERSION}"
             self._record_lifecycle(logging.WARNING, "array starting after an unclean shutdown", cause)
         _handler.attach(self)
         self.make_current()

@@ -9,7 +9,7 @@ import sqlite3
 import uuid
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,8 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairState
+from storage_model.process.version import VERSION
+from storage_model.release import Release
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
 from storage_model.snapshot import SnapshotRecord
@@ -45,11 +47,14 @@ _APPLICATION_ID = 0x70766F6C
 _OLDEST_SCHEMA = 3
 """The oldest schema version that can be opened. Versions 1 and 2 were never released."""
 _MIGRATIONS: tuple[str, ...] = ()
-"""SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need none.
+"""SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need no SQL.
 
-An array can open the previous version's state, so that sites can be upgraded one at a time.
+The schema version is the format number of the whole state directory. If only another file has changed, add "".
 """
+METADATA_FILE = "metadata.sqlite"
 _SCHEMA = """
+-- The version of pairvol that last opened the database. Earlier versions read it, so it must never change.
+CREATE TABLE IF NOT EXISTS writer (version TEXT NOT NULL) STRICT;
 CREATE TABLE IF NOT EXISTS pair (
     name       TEXT PRIMARY KEY,
     record     TEXT NOT NULL, -- the PairRecord, as JSON
@@ -63,6 +68,8 @@ CREATE TABLE IF NOT EXISTS array (
 CREATE TABLE IF NOT EXISTS peer (
     serial TEXT PRIMARY KEY, identity TEXT NOT NULL, generation INTEGER NOT NULL DEFAULT 0
 ) STRICT;
+-- The Release that the peer last announced, as JSON.
+CREATE TABLE IF NOT EXISTS peer_release (serial TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 -- The identities of former peers that were replaced, oldest first.
 CREATE TABLE IF NOT EXISTS retired_peer (identity TEXT NOT NULL) STRICT;
 -- The highest generation number that this array may have written to the witness; detects a restored witness.
@@ -167,6 +174,46 @@ class ClosedVolume(NamedTuple):
     stat: tuple[int, int] | None
 
 
+def get_state_format() -> int:
+    """Return the format number of the state directories that this version writes."""
+    return _OLDEST_SCHEMA + len(_MIGRATIONS)
+
+
+def check_state_format(state_dir: Path) -> None:
+    """Raise UserError if this version cannot use the state directory. Blocks, and changes nothing.
+
+    Call it before any other file is read, because the errors in a file of a later format would be misleading.
+    """
+    path = state_dir.absolute() / METADATA_FILE
+    with suppress(sqlite3.Error, OSError):  # MetadataStore reports these
+        mode = "mode=ro" if path.with_suffix(".sqlite-wal").exists() else "immutable=1"  # neither creates a log
+        if path.is_file():
+            with closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as database:
+                _read_format(database, path)
+
+
+def _read_format(database: sqlite3.Connection, path: Path | None) -> int:
+    """Return the format number, or the latest for a new file. Raises UserError if the file is incompatible."""
+    queries = "PRAGMA application_id", "PRAGMA user_version", "SELECT count(*) FROM sqlite_master"
+    application, number, tables = (database.execute(query).fetchone()[0] for query in queries)
+    latest = get_state_format()
+    if (application, number, tables) == (0, 0, 0):
+        return latest
+    if application != _APPLICATION_ID:
+        writer, fix = "another program, or pairvol before its first release", "start"
+    elif number < _OLDEST_SCHEMA:
+        writer, fix = "an earlier version of pairvol", "run that version, or start"
+    elif number > latest:
+        (version,) = database.execute("SELECT max(version) FROM writer").fetchone()
+        writer, fix = "a later version of pairvol", f"install {version} again or, to downgrade, start"
+    else:
+        return int(number)
+    raise UserError(
+        f"{path}: written by {writer} (format {number}, not {latest}); nothing was changed",
+        fix=f"{fix} with an empty state directory, and {_RECREATE_HINT}",
+    )
+
+
 class MetadataStore:
     """The metadata database of one array. If ``path`` is None, it is in memory (for an array without pairs).
 
@@ -244,13 +291,13 @@ class MetadataStore:
         (found,) = database.execute("PRAGMA quick_check(1)").fetchone()
         if found != "ok":
             raise sqlite3.DatabaseError(" ".join(str(found).split()))
-        upgrades = "".join(_MIGRATIONS[self._read_schema_version() - _OLDEST_SCHEMA :])
+        upgrades = "".join(_MIGRATIONS[_read_format(database, self._path) - _OLDEST_SCHEMA :])
         database.execute("PRAGMA journal_mode = WAL")
         database.execute("PRAGMA synchronous = FULL")
-        latest = _OLDEST_SCHEMA + len(_MIGRATIONS)
-        header = f"PRAGMA application_id = {_APPLICATION_ID}; PRAGMA user_version = {latest};"
+        header = f"PRAGMA application_id = {_APPLICATION_ID}; PRAGMA user_version = {get_state_format()};"
+        writer = f"DELETE FROM writer; INSERT INTO writer VALUES ('{VERSION}');"  # noqa: S608 - a constant
         # Upgrade in one transaction, so that a crash leaves either the old or the new schema.
-        database.executescript(f"BEGIN; {upgrades} {_SCHEMA} {header} COMMIT")
+        database.executescript(f"BEGIN; {upgrades} {_SCHEMA} {header} {writer} COMMIT")
         # Pages that the previous process failed to flush may exist only in the page cache; a checkpoint rewrites them.
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         with database:
@@ -281,24 +328,6 @@ class MetadataStore:
         except sqlite3.OperationalError as error:
             log.warning("%s: cannot reserve space: %s; free some space and restart the array", self._path, error)
 
-    def _read_schema_version(self) -> int:
-        """Return the schema version, or the latest for a new file. Raises UserError if the file is incompatible."""
-        queries = "PRAGMA application_id", "PRAGMA user_version", "SELECT count(*) FROM sqlite_master"
-        application, version, tables = (self._database.execute(query).fetchone()[0] for query in queries)
-        latest = _OLDEST_SCHEMA + len(_MIGRATIONS)
-        if (application, version, tables) == (0, 0, 0):
-            return latest
-        if application == _APPLICATION_ID and _OLDEST_SCHEMA <= version <= latest:
-            return int(version)
-        ours = application == _APPLICATION_ID
-        age = "a later" if version > latest else "an earlier"
-        writer = f"{age} version of pairvol" if ours else "another program, or pairvol before its first release"
-        fix = "Run that version, or start" if ours else "Start"
-        raise UserError(
-            f"{self._path}: written by {writer} (schema {version}, not {latest}); nothing was changed. {fix} with an"
-            f" empty state directory, and {_RECREATE_HINT}"
-        )
-
     def load_peer_identity(self, serial: str) -> str | None:
         """Return the peer's identity from the last handshake, or None if there has been none."""
         row = self._fetch_one("SELECT identity FROM peer WHERE serial = ?", serial)
@@ -310,8 +339,21 @@ class MetadataStore:
         await self._execute("the peer's identity", statement, (serial, identity))
 
     async def delete_peer_identity(self) -> None:
-        """Durably delete the peer's identity and generation number. Raises MediumFailure."""
-        await self._execute("the peer's identity", "DELETE FROM peer", ())
+        """Durably delete the peer's identity, generation number and release. Raises MediumFailure."""
+        await self._execute_all("the peer's identity", [("DELETE FROM peer", ()), ("DELETE FROM peer_release", ())])
+
+    def load_peer_release(self, serial: str) -> Release | None:
+        """Return the release that the peer last announced, or None if there is none. Raises UserError."""
+        row = self._fetch_one("SELECT record FROM peer_release WHERE serial = ?", serial)
+        try:
+            return None if row is None else Release.decode(row[0])
+        except ValueError as error:
+            raise self._unreadable_error("the peer's version", error) from None
+
+    async def save_peer_release(self, serial: str, release: Release) -> None:
+        """Durably store the release that the peer has announced. Raises MediumFailure."""
+        statement = "INSERT OR REPLACE INTO peer_release VALUES (?, ?)"
+        await self._execute("the peer's version", statement, (serial, release.encode()))
 
     def load_retired_peers(self) -> tuple[str, ...]:
         """Return the identities of the former peers that were replaced, oldest first."""

@@ -25,6 +25,7 @@ from target.configuration.schema import Document
 from target.management.setup.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
 from target.replication.link.tls import SiteCertificate, generate_certificate, names_array
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
+from target.state.metadata_store import check_state_format
 
 MAX_TOKENS = 8
 """The number of issued tokens that are remembered. Issuing one more invalidates the oldest."""
@@ -145,6 +146,7 @@ class SiteDirectory(DropInStore):
     @contextmanager
     def try_lock(self) -> Iterator[bool]:
         """Create the directory, and keep an array from starting on it. Yield False if one is running already."""
+        check_state_format(self.state_dir)
         try:
             self.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = os.open(self.state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

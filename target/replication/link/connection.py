@@ -16,6 +16,7 @@ from storage_model.pair.timeouts import LINK_REQUEST_TIMEOUT_SECONDS, PEER_TIMEO
 from storage_model.process.tcp import get_remote_host
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, MAX_READ_LENGTH, Frame, FrameType
+from storage_model.release import Release
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 from target.replication.link.interface import LinkDown
@@ -175,6 +176,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         """Whether data is queued because the socket's send buffer is full."""
         self.closed: asyncio.Future[bool] = self._loop.create_future()
         """Resolved when the connection closes, with whether the handshake had succeeded."""
+
+    @property
+    def peer_release(self) -> Release | None:
+        """The release that the peer has announced on this connection."""
+        return self._link.peer_release
 
     @property
     def close_reason(self) -> str:

@@ -20,6 +20,7 @@ from storage_model.protocol.hello_frames import (
     STRETCHED_FEATURE,
     Hello,
     negotiate_version,
+    read_release,
 )
 from storage_model.protocol.link_frames import (
     MAX_PAYLOAD_LENGTH,
@@ -29,6 +30,7 @@ from storage_model.protocol.link_frames import (
     answers_frame,
     decode_numbers,
 )
+from storage_model.release import Release
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 
@@ -69,6 +71,8 @@ class LinkProtocol:
         self, hello: Hello, now: float, peer_identity: str | None = None, sites: SiteNames | None = None
     ) -> None:
         self.version = 0
+        self.peer_release: Release | None = None
+        """The release in the peer's HELLO, even if the handshake has failed."""
         self._sites = sites or SiteNames()
         self.has_stretched_pairs = STRETCHED_FEATURE in hello.required_features
         """Selects the shorter timeouts. A reload can change it."""
@@ -134,6 +138,7 @@ class LinkProtocol:
     def _receive_hello(self, frame: Frame) -> list[LinkEvent]:
         if frame.type is not FrameType.HELLO:
             raise RemoteProtocolError(f"{frame.type.name} before HELLO", 0)
+        self.peer_release = read_release(frame.payload, self._hello.peer_serial)
         peer = Hello.decode(frame.payload)
         self._check_identity(peer)
         self._check_features(peer)

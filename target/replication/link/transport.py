@@ -34,6 +34,7 @@ from storage_model.protocol.hello_frames import (
     PairsUpdate,
 )
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
+from storage_model.release import Release
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
 from target.replication.link.connection import (
@@ -121,7 +122,10 @@ class LinkTransport:
     ``on_disk_stall`` receives the LDEV of a pair whose disk delays a peer request for too long; the timeout is shorter
     if ``is_dispensable``, which means that the peer can continue without this replica. ``get_peer_identity`` returns
     the identity that the peer must have, if known.
-    ``get_generation`` and ``get_pairs`` supply the contents of HELLO.
+    ``get_generation`` and ``get_pairs`` supply the contents of HELLO, and ``add_history`` the fields that describe this
+    array's pair records and former peers. ``on_identity_refused`` receives the authenticated peer's HELLO if either
+    array refuses the identity of the other. ``on_release_announced`` receives the peer's release when the link comes
+    up, and when a handshake fails while it is down.
 
     Without ``tls``, any client that can reach the port and knows the serial numbers can impersonate the peer.
     """
@@ -145,6 +149,7 @@ class LinkTransport:
         get_pairs: Callable[[], tuple[AdvertisedPair, ...]] = tuple,
         add_history: Callable[[Hello], Hello] = lambda hello: hello,
         on_identity_refused: Callable[[Hello], None] = lambda hello: None,
+        on_release_announced: Callable[[Release], None] = lambda release: None,
         tls: LinkTls | None = None,
     ) -> None:
         self.hello = hello
@@ -167,9 +172,8 @@ class LinkTransport:
         self.is_dispensable = is_dispensable
         self.get_peer_identity = get_peer_identity
         self.add_history = add_history
-        """Fills in the fields of a HELLO that describe this array's pair records and former peers."""
         self.on_identity_refused = on_identity_refused
-        """Receives the authenticated peer's HELLO if either array refuses the identity of the other."""
+        self._on_release_announced = on_release_announced
         self._get_generation = get_generation
         self._get_pairs = get_pairs
         self.scheduler = LinkScheduler()
@@ -559,7 +563,12 @@ class LinkTransport:
         if changed := {*connection.hello.pairs} ^ {*pairs}:  # pairs changed during the handshake
             groups = {pair.group for pair in changed}  # the peer blocks a whole group if the HELLO lacks a member
             self.advertise_pairs({pair.name for pair in (*changed, *pairs) if pair.group in groups})
+        self._report_release(connection)
         self.on_connected(hello)
+
+    def _report_release(self, connection: LinkConnection) -> None:
+        if connection.peer_release is not None:
+            self._on_release_announced(connection.peer_release)
 
     def on_closed(self, connection: LinkConnection, reason: str) -> None:
         """Discard a closed connection's peer requests and, if it was the active one, report link loss."""
@@ -569,6 +578,8 @@ class LinkTransport:
             for local_id, pending in self._peer_requests.items()
             if pending.connection is not connection
         }
+        if self._connection is None and not connection.is_established:
+            self._report_release(connection)
         if self._connection is connection:
             self._connection, self.down_reason = None, reason
             self.probe.on_link_changed(is_up=False)

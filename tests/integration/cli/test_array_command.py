@@ -18,7 +18,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
-from storage_model import __version__
+from storage_model.process.version import VERSION
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, lun_to_bytes
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
@@ -446,7 +446,7 @@ def test_every_example_is_a_valid_configuration(name: str, tmp_path: Path) -> No
 
 
 def test_version() -> None:
-    assert run("--version", command=()).stdout.endswith(f" {__version__}\n")
+    assert run("--version", command=()).stdout.endswith(f" {VERSION}\n")
 
 
 async def test_cli_fault_requires_allow_faults(tmp_path: Path) -> None:

@@ -52,6 +52,12 @@ def test_scratch_array_imports_neither_replication_nor_management_commands() -> 
     assert "target.iscsi.portal" in modules and modules.intersection(NOT_FOR_SCRATCH_ARRAYS) == set()
 
 
+def test_status_does_not_look_up_the_version() -> None:
+    """In a checkout, that runs git."""
+    program = "import sys; from target.cli.arguments import parse_arguments; parse_arguments(['status'])"
+    assert "storage_model.process.version" not in list_modules(f"{program}; print(*sys.modules)")
+
+
 @pytest.mark.parametrize("option", ["--config", "--state-dir"])
 def test_other_arrays_leave_no_import_for_later(option: str, tmp_path: Path) -> None:
     (file := tmp_path / "a.toml").write_text('array = {}\nvolumes = [{name = "v", size = "1M"}]')

@@ -1,6 +1,7 @@
 """The metadata store: durability, atomic updates, ownership by one array, and handling of damaged files."""
 
 import json
+import re
 import sqlite3
 from collections.abc import Sequence
 from dataclasses import fields, replace
@@ -12,6 +13,7 @@ from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import Owner, PairEpoch, PairRecord, PendingRestore
 from storage_model.pair.states import FenceLevel, PairState, Side
+from storage_model.process.version import VERSION
 from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationType
 from storage_model.reservations.replicated import (
     ReservationEffects,
@@ -106,7 +108,7 @@ def test_foreign_database_is_rejected_and_left_unchanged(path: Path, statements:
     database.executescript(statements)
     database.close()
     content = path.read_bytes()
-    message = r"written by another program, .* Start with an empty state directory"
+    message = r"written by another program, .* start with an empty state directory"
     for _ in range(2):
         with pytest.raises(UserError, match=message) as error:
             MetadataStore(path, "30095")
@@ -276,7 +278,7 @@ async def test_schema_upgrade_is_atomic_and_one_way(path: Path, monkeypatch: pyt
                 assert store.load_pair("quorum0") == RECORDS[1]
                 await store.save_peer_identity("30096", "beef")
                 assert store._fetch_one("SELECT hue FROM peer") == ("red",)
-    with pytest.raises(UserError, match=r"by a later version of pairvol \(schema 4, not 3\).* empty state directory"):
+    with pytest.raises(UserError, match=rf"a later version .*\(format 4, not 3\).* install {re.escape(VERSION)} again"):
         MetadataStore(path, "30095")
 
 
@@ -284,7 +286,7 @@ def test_state_of_an_earlier_format_is_rejected_and_left_unchanged(path: Path) -
     with MetadataStore(path, "30095") as store:
         store._database.execute("PRAGMA user_version = 2")
     content = path.read_bytes()
-    with pytest.raises(UserError, match=r"an earlier version of pairvol \(schema 2, not 3\).* Run that version, or"):
+    with pytest.raises(UserError, match=r"an earlier version of pairvol \(format 2, not 3\).* run that version, or"):
         MetadataStore(path, "30095")
     assert path.read_bytes() == content
 

@@ -1,4 +1,4 @@
-"""The Hatch build hook that adds manual pages, shell completions and the documentation to the wheel."""
+"""The Hatch build hook that records the commit, and adds manual pages, completions and documentation to the wheel."""
 
 import re
 import sys
@@ -14,15 +14,20 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 _RELATIVE_LINK = re.compile(r"\]\((?!\w+:)([^)#]+)")
 
 
-class WheelHook(BuildHookInterface):
+class BuildHook(BuildHookInterface):
     """A hook that installs the files under ``share``, where man and the shells look for commands in ``bin``."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         self._made = TemporaryDirectory()
         if version == "editable":  # the generated files would go stale as the checkout changes
             return
-        root, shared = Path(self.root).resolve(), build_data["shared_data"]
-        for destination, text in self._generate(root):
+        root = Path(self.root).resolve()
+        sys.path.insert(0, str(root))
+        build_data["force_include"] |= self._record_commit(root)
+        if self.target_name != "wheel":
+            return
+        shared = build_data["shared_data"]
+        for destination, text in self._generate():
             file = Path(self._made.name, Path(destination).name)
             file.write_text(text, encoding="utf-8")
             shared[str(file)] = f"share/{destination}"
@@ -32,9 +37,16 @@ class WheelHook(BuildHookInterface):
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         self._made.cleanup()
 
-    def _generate(self, root: Path) -> Iterator[tuple[str, str]]:
+    def _record_commit(self, root: Path) -> dict[str, str]:
+        """Write ``commit.txt`` as ``git archive`` would. Return its path, and that of the file that it replaces."""
+        from storage_model.process.version import COMMIT, COMMIT_FILE
+
+        file = Path(self._made.name, COMMIT_FILE.name)
+        file.write_text(f"{COMMIT}\n", encoding="ascii")
+        return {str(file): str(COMMIT_FILE.relative_to(root))}
+
+    def _generate(self) -> Iterator[tuple[str, str]]:
         """Yield the path and the text of the manual page and of each completion."""
-        sys.path.insert(0, str(root))
         from target.cli.arguments import argument_parser
 
         parser = argument_parser()

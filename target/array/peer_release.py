@@ -1,0 +1,33 @@
+"""The release that the peer last announced. It is stored, so that a newly installed version can check it. [IO]"""
+
+import asyncio
+from contextlib import suppress
+
+from storage_model.release import Release
+from storage_model.volume import VolumeError
+from target.runtime.background_tasks import RunningTasks
+from target.state.metadata_store import MetadataStore
+
+
+class PeerRelease:
+    """The release of the peer with the serial number ``serial``. ``latest`` is None before the first contact."""
+
+    def __init__(self, store: MetadataStore, serial: str) -> None:
+        self._store, self._serial = store, serial
+        self.latest = self._stored = store.load_peer_release(serial)
+        self._saving = RunningTasks()
+
+    def on_announced(self, release: Release) -> None:
+        """Record ``release``, and store it in the background."""
+        self.latest = release
+        if release != self._stored and not self._saving:
+            self._saving.add(asyncio.create_task(self._save()))
+
+    async def _save(self) -> None:
+        with suppress(VolumeError):  # the next handshake retries
+            while (release := self.latest) is not None and release != self._stored:
+                await self._store.save_peer_release(self._serial, release)
+                self._stored = release
+
+    async def stop(self) -> None:
+        await self._saving.stop()

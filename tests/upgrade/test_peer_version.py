@@ -1,0 +1,121 @@
+"""``config check`` and ``health`` report a peer of another version, and a state directory of a later one is refused."""
+
+import sqlite3
+import sys
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
+from scripts.harness.processes import Completed, run_to_end
+from scripts.harness.waiting import wait_until
+from storage_model.health.report import Finding, Health, Kind, Level
+from storage_model.process.version import VERSION
+from storage_model.protocol.hello_frames import VERSIONS
+
+pytestmark = pytest.mark.slow
+
+NOW = max(VERSIONS)
+_OTHER_VERSION = """
+import sys, storage_model.process.version as version, storage_model.protocol.hello_frames as frames
+version.VERSION, frames.VERSIONS = "9.9", {}
+from target.__main__ import main
+sys.exit(main())
+"""
+
+
+def version_with(*protocols: int) -> list[str]:
+    """Return the executable of the version 9.9, which supports these link protocols."""
+    return [sys.executable, "-c", _OTHER_VERSION.format(protocols)]
+
+
+async def check(site: ManagedSite, *protocols: int) -> Completed:
+    return await run_to_end(
+        [*version_with(*protocols), "config", "check", f"--state-dir={site.state}"], TIMEOUT_SECONDS
+    )
+
+
+async def upgrade(site: ManagedSite, *protocols: int) -> None:
+    await site.stop()
+    site.installed_command = [*version_with(*protocols), "serve"]
+    await site.start()
+
+
+async def until_reported(site: ManagedSite, kind: Kind) -> tuple[Health, Finding]:
+    async def find() -> list[tuple[Health, Finding]]:
+        health = Health.decode((await site.cli("health", "--json")).output)
+        return [(health, each) for each in health.findings if each.kind is kind]
+
+    return (await wait_until(find, what=f"{kind} at {site.site}"))[0]
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        yield sites
+
+
+async def test_check_refuses_a_version_that_would_cut_off_the_peer(sites: ManagedSites) -> None:
+    assert (await check(sites.berlin, NOW, NOW + 1)).status == 0
+    beside_the_array = await check(sites.berlin, NOW + 1)
+    assert beside_the_array.status == 2
+    assert f"would cut off paris, which last ran {VERSION} (link protocol " in beside_the_array.error
+    assert f"first upgrade both sites to a version with link protocol {NOW} and a later one" in beside_the_array.error
+    await sites.stop()
+    assert await check(sites.berlin, NOW + 1) == beside_the_array
+    assert "install the version of berlin here" in (await check(sites.paris, 1)).error
+
+
+async def test_other_version_is_a_risk_only_with_another_link_protocol(sites: ManagedSites) -> None:
+    await upgrade(sites.paris, *VERSIONS)
+    health, finding = await until_reported(sites.berlin, Kind.VERSIONS_DIFFER)
+    assert health.level is Level.HEALTHY and finding.text.startswith("runs 9.9 ")
+    assert [site.version for site in health.sites] == [VERSION, "9.9"]
+
+    await upgrade(sites.paris, NOW, NOW + 1)
+    for site in (sites.paris, sites.berlin):
+        health, finding = await until_reported(site, Kind.VERSIONS_DIFFER)
+        assert health.level is Level.AT_RISK
+        assert finding.detail == "upgrade berlin, because the next upgrade of paris may cut it off"
+
+
+@pytest.mark.parametrize(("newer", "older"), [("berlin", "paris"), ("paris", "berlin")])
+async def test_both_sites_report_a_refused_version_until_the_fix_is_applied(
+    sites: ManagedSites, newer: str, older: str
+) -> None:
+    await upgrade(sites[newer], NOW + 1)
+    for name in (older, newer):
+        health, finding = await until_reported(sites[name], Kind.INCOMPATIBLE)
+        assert finding.detail == f"install the version of {newer} at {older}, and restart the array there"
+        assert {site.name: site.version for site in health.sites} == {older: VERSION, newer: "9.9"}
+    assert (await check(sites[older], NOW + 1)).status == 0
+    await upgrade(sites[older], NOW + 1)
+    await sites.linked()
+    assert Health.decode((await sites[newer].cli("health", "--json")).output).findings == ()
+
+
+async def test_state_directory_of_a_later_format_is_refused_and_left_unchanged(tmp_path: Path) -> None:
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    await upgrade(site, *VERSIONS)
+    await site.stop()
+    with closing(sqlite3.connect(site.state / "metadata.sqlite")) as database:
+        database.execute("PRAGMA user_version = 1000")
+    (site.state / "config.d/later.toml").write_text("[array]\nkey_of_a_later_version = 1")
+
+    def read_files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in site.state.rglob("*") if path.is_file()}
+
+    before, option = read_files(), f"--state-dir={site.state}"
+    for done in (
+        await run_module("target", "serve", option),
+        await run_module("target", "config", "check", option),
+        await site.pairvol("init"),
+    ):
+        assert done.status == 2 and done.error.count("\n") == 1
+        assert (
+            "written by a later version of pairvol (format 1000, " in done.error and "install 9.9 again" in done.error
+        )
+    assert read_files() == before
