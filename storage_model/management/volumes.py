@@ -2,6 +2,8 @@
 
 from typing import Literal, TypeAlias
 
+from msgspec import field
+
 from storage_model.formats import Message
 from storage_model.management.catalog import Mode
 from storage_model.management.command import CommandSpec, Request
@@ -10,21 +12,24 @@ Fence: TypeAlias = Literal["never", "data", "status"]
 
 
 class VolumeAddRequest(Request, frozen=True):
-    """A new volume, or a local one to replicate. ``file`` and ``peer_file`` are absolute paths."""
+    """A new volume, or a local one to replicate. All paths are absolute."""
 
     name: str
-    size: str
+    size: str | None = None
+    """By default, that of the existing volume or backing store."""
     mode: Mode = Mode.LOCAL
     group: str | None = None
     fence: Fence | None = None
     lun: int | None = None
-    block: Literal[512, 4096] = 512
+    block: int | str = 512
     full: bool = False
     quorum: bool = False
     file: str | None = None
     peer_file: str | None = None
     wwid: str | None = None
     """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
+    options: dict[str, str | bool] = field(default_factory=dict)
+    """Further keys of ``[[volumes]]``, such as ``nbd`` or ``encrypted``, with the values of the command line."""
 
 
 class VolumeSetRequest(Request, frozen=True):
@@ -117,6 +122,8 @@ class ListedVolume(VolumeSummary, frozen=True, kw_only=True):
     is_offline: bool
     pair_state: str
     reserved_by: tuple[str, ...]
+    used_bytes: int | None
+    """The space that the backing store has allocated, or None if it cannot tell."""
 
 
 class VolumeListResult(Message, frozen=True):

@@ -7,20 +7,28 @@ from storage_model.errors import UserError
 MAX_SIZE_BYTES = 1 << 60
 MINIMUM_COPY_RATE = 64 << 10
 _UNITS = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40, "PiB": 1 << 50}
-_UNIT_ABBREVIATIONS = {unit[0]: unit for unit in _UNITS if len(unit) == 3}
-"""Single-letter binary units, as in ``truncate`` and ``qemu-img``."""
 _READABLE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
-_SIZE = re.compile(r"([0-9]{1,19})\s*([A-Za-z]*)")
+_SIZE = re.compile(r"([0-9]{1,19})(?:\.([0-9]{1,19}))?\s*(?:([KMGTP])(|i|iB|B)|B?)", re.IGNORECASE | re.ASCII)
+_LARGEST_BLOCK_BYTES = 4096
 
 
 def parse_size(text: str, where: str) -> int:
-    """Convert a size such as ``256MiB`` or ``256M`` to bytes. Raises UserError, prefixed with ``where``."""
+    """Convert a size such as ``256MiB``, ``1Gi`` or ``1.5T`` to bytes. Raises UserError, prefixed with ``where``.
+
+    All units are binary, as in ``truncate`` and ``qemu-img``. A size that is not a whole number of bytes, such as
+    ``1.1G``, is rounded up to a whole number of blocks.
+    """
     match = _SIZE.fullmatch(text.strip())
-    unit = "" if match is None else _UNIT_ABBREVIATIONS.get(match[2], match[2])
-    if match is None or unit not in _UNITS:
-        units = ", ".join(unit for unit in _UNITS if unit)
-        raise UserError(f"{where}: {text!r} is not a size (a number and one of {units}, or K, M, G, T, P)")
-    size = int(match[1]) * _UNITS[unit]
+    if match is None or (match[2] and not match[3]):
+        raise UserError(f"{where}: {text!r} is not a size", fix="give a number and a unit, such as 512M, 1Gi or 1.5TiB")
+    whole, decimals, prefix, suffix = match.groups("")
+    unit = prefix and f"{prefix.upper()}iB"
+    if suffix.upper() == "B":
+        fix = f"write {text.strip()[: match.start(3)].strip()}{unit}, or the number of bytes"
+        raise UserError(f"{where}: {text!r} is not a size, because {prefix}{suffix} may be decimal or binary", fix=fix)
+    size, fraction = divmod(int(whole + decimals) * _UNITS[unit], int(10 ** len(decimals)))
+    if fraction:
+        size += _LARGEST_BLOCK_BYTES - size % _LARGEST_BLOCK_BYTES
     if not 0 < size <= MAX_SIZE_BYTES:
         raise UserError(f"{where}: {text} is out of range (more than 0, at most 1024 PiB)")
     return size

@@ -35,6 +35,8 @@ class UnitReport(Message, frozen=True):
     writes: int
     written_bytes: int
     faults: tuple[FaultReport, ...] = ()
+    used_bytes: int | None = None
+    """The space that the backing store had allocated some seconds ago, or None if it cannot tell."""
 
 
 class SessionReport(Message, frozen=True):

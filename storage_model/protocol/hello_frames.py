@@ -17,7 +17,7 @@ from storage_model.release import Release
 
 VERSIONS = (4,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
-MAX_HELLO_LENGTH = 3 << 19
+MAX_HELLO_LENGTH = 2 << 20
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
 STRETCHED_FEATURE = "stretched"
 """Required feature: support for the frames of stretched pairs."""

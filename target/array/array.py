@@ -175,8 +175,10 @@ class Array:
     def report(self, nexus: ITNexus) -> ArrayReport:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         config = replace(self.config, volumes=(*self.config.volumes, *self.volumes.offline.volumes))
-        evaluate = self._health.evaluate
-        return build_array_report(config, self._started_at, self.server, self.portal, evaluate, nexus, self.peer)
+        evaluate, get_used = self._health.evaluate, self.volumes.get_used_bytes
+        return build_array_report(
+            config, self._started_at, self.server, self.portal, evaluate, get_used, nexus, self.peer
+        )
 
     async def start(self, management: ManagementHandlers = NO_MANAGEMENT) -> None:
         """Open the volumes, start the pairs and the link, and then listen on the portals.

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 from storage_model.errors import UserError
-from storage_model.volume import AtomicVolume, Volume
+from storage_model.volume import AtomicVolume, Volume, VolumeError
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
@@ -19,6 +20,7 @@ from target.configuration.volumes import VolumeConfig
 from target.snapshots.interfaces import SideFileStore
 from target.volumes.block_device import is_block_device
 from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
+from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.nbd_volume import NbdVolume
@@ -28,6 +30,7 @@ from target.volumes.volume_identity import PairMarker, generate_volume_id
 
 if TYPE_CHECKING:
     from target.ceph.gateway import Gateway
+    from target.ceph.rbd_image import ImageName
     from target.ceph.rbd_volume import RbdVolume
 
 log = logging.getLogger("pairvol.array")
@@ -103,6 +106,25 @@ async def open_backend(
     return backend
 
 
+async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:
+    """Return the size in bytes of an existing file, device, NBD export or RBD image. Raises UserError."""
+    if config.rbd is not None:
+        from target.ceph.gateway import measure_image  # see import_deferred_modules
+
+        size_bytes = await measure_image(_name_image(config, array))
+        return size_bytes - size_bytes % config.block_length
+    if config.nbd is not None:
+        export = await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
+        with suppress(VolumeError):  # nothing was written
+            await export.close()
+        return export.size_bytes
+    assert config.file is not None
+    path, options = base_directory(array) / config.file, {"read_only": config.write_protected, "thin": True}
+    return (await access_store(path, partial(probe_file, path, None, config.block_length, **options, is_served=True)))[
+        1
+    ]
+
+
 def _check_encryption(config: VolumeConfig, path: Path) -> None:
     """Raise UserError if the file or device ``path`` cannot be encrypted as configured, or is and should not be."""
     if not config.encrypted:
@@ -138,15 +160,18 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
     return Backend(store, store.volume_id, path=path, regular_file=regular_file, key=key, marker=PairMarker(path))
 
 
-async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
-    from target.ceph.gateway import Gateway  # see import_deferred_modules
-    from target.ceph.rbd_image import ImageName
-    from target.ceph.record import Member
+def _name_image(config: VolumeConfig, array: ArrayConfig) -> ImageName:
+    from target.ceph.rbd_image import ImageName  # see import_deferred_modules
 
     assert config.rbd is not None
-    name = ImageName(
-        config.rbd, config.ceph_conf and str(Path(array.source).parent / config.ceph_conf), config.ceph_user
-    )
+    ceph_conf = config.ceph_conf and str(Path(array.source).parent / config.ceph_conf)
+    return ImageName(config.rbd, ceph_conf, config.ceph_user)
+
+
+async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
+    from target.ceph.gateway import Gateway  # see import_deferred_modules
+    from target.ceph.record import Member
+
     settings = {
         "write_protected": config.write_protected,
         "physical": config.physical_block_length or config.block_length,
@@ -154,7 +179,9 @@ async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
     member = Member(
         array.serial, [group.tag for group in all_portal_groups(array.portals, array.portal_groups)], settings
     )
-    gateway = await Gateway.open(name, member, config.block_length, paired=array.is_paired(config))
+    gateway = await Gateway.open(
+        _name_image(config, array), member, config.block_length, paired=array.is_paired(config)
+    )
     return Backend(gateway.volume, gateway.volume.volume_id, gateway=None if array.is_paired(config) else gateway)
 
 

@@ -57,6 +57,7 @@ from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, Role
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.volumes.file_system import count_allocated_bytes
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import StoreUnresponsive, access_store
 
@@ -65,8 +66,6 @@ if TYPE_CHECKING:
     from target.replication.control.control import PairControl
     from target.replication.replica.replica import Replica
 
-
-_STAT_BLOCK_BYTES = 512
 
 DISK_WINDOW_SAMPLES = 10
 SLOW_DISK_SAMPLES = 5
@@ -112,7 +111,7 @@ def measure_file_systems(
             facts = found.get(status.st_dev) or _measure(path if is_directory else path.resolve().parent)
         except OSError:
             continue
-        holes = 0 if is_directory else max(0, status.st_size - status.st_blocks * _STAT_BLOCK_BYTES)
+        holes = 0 if is_directory else status.st_size - count_allocated_bytes(status)
         found[status.st_dev] = replace(
             facts,
             unallocated_bytes=facts.unallocated_bytes + holes,
@@ -307,6 +306,7 @@ class HealthMonitor:
     async def _measure_space_forever(self) -> None:
         while True:
             self._file_systems = await self._measure_space()
+            await self._volumes.measure_usage()
             await asyncio.sleep(SPACE_CHECK_SECONDS * self._slowdown)
 
     async def _measure_space(self) -> tuple[FileSystemFacts, ...]:

@@ -29,6 +29,7 @@ def build_array_report(
     server: DeviceServer,
     portal: IscsiPortal,
     get_health: Callable[[Collection[int] | None], Health],
+    get_used_bytes: Callable[[str], int | None],
     nexus: ITNexus,
     peer: Peer | None,
 ) -> ArrayReport:
@@ -56,7 +57,9 @@ def build_array_report(
         since,
         time.time(),
         tuple(
-            _build_unit_report(unit, volumes[lun].name, "hidden" if is_host else locations[lun], server.faults)
+            _build_unit_report(
+                unit, volumes[lun].name, "hidden" if is_host else locations[lun], server.faults, get_used_bytes
+            )
             for lun, unit in sorted(visible.items())
             if lun in volumes
         ),
@@ -79,7 +82,9 @@ def build_array_report(
     )
 
 
-def _build_unit_report(unit: LogicalUnit, name: str, location: str, faults: FaultInjector) -> UnitReport:
+def _build_unit_report(
+    unit: LogicalUnit, name: str, location: str, faults: FaultInjector, get_used_bytes: Callable[[str], int | None]
+) -> UnitReport:
     if unit.io_stats is None:
         unit.io_stats = IoStatistics(time.monotonic)
     statistics, reservation = unit.io_stats, unit.reservation
@@ -103,4 +108,5 @@ def _build_unit_report(unit: LogicalUnit, name: str, location: str, faults: Faul
             for each in faults.faults
             if each.fault.match.lun in (None, unit.lun)
         ),
+        get_used_bytes(name),
     )

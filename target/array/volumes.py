@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -52,7 +53,9 @@ from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.file_store import SideFileDirectory
 from target.state.metadata_store import ServedFile
+from target.volumes.file_system import count_allocated_bytes
 from target.volumes.file_volume import FileVolume
+from target.volumes.memory_volume import MemoryVolume
 from target.volumes.shutdown import close_volumes
 from target.volumes.store_access import StoreUnresponsive, access_store
 from target.volumes.volume_identity import check_unique_volume_ids
@@ -92,6 +95,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.units: dict[int, LogicalUnit] = {}
         """The LU of each volume, by LUN. This includes pending volumes and the placeholders of offline ones."""
         self._served: dict[str, ServedVolume] = {}
+        self._used_bytes: dict[FileVolume, int] = {}
         self._visible_units = visible_units
         self.snapshots = ArraySnapshots(
             storage.metadata,
@@ -221,6 +225,25 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             if isinstance(volume.store, FileVolume):
                 disks.setdefault(volume.store.disk_id, {})[name] = volume.store
         return disks
+
+    async def measure_usage(self) -> None:
+        """Measure the space of each volume file, for :meth:`get_used_bytes`. A hung disk delays this only once."""
+        used_bytes: dict[FileVolume, int] = {}
+        for stores in self.group_files_by_disk().values():
+            if files := [store for store in stores.values() if not store.is_device]:
+                with suppress(StoreUnresponsive):
+                    used_bytes |= await access_store(files[0].path, partial(_measure_files, files))
+        self._used_bytes = used_bytes
+
+    def get_used_bytes(self, name: str) -> int | None:
+        """Return the space that a volume occupies without its snapshots, or None if that is unknown.
+
+        A block device, an NBD export and an RBD image cannot tell without a scan, and neither can a hung disk.
+        """
+        store = None if (volume := self.get(name)) is None else volume.store
+        if isinstance(store, FileVolume):
+            return self._used_bytes.get(store)
+        return store.used_bytes if isinstance(store, MemoryVolume) else None
 
     @asynccontextmanager
     async def staging(
@@ -549,3 +572,12 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 await self.snapshots.get_snapshots(name).invalidate(number, reason)
 
         self._context.tasks.add(asyncio.create_task(invalidate()))
+
+
+def _measure_files(stores: Iterable[FileVolume]) -> dict[FileVolume, int]:
+    """Return the allocated bytes of each file that can be examined. Blocks."""
+    used_bytes = {}
+    for store in stores:
+        with suppress(OSError):
+            used_bytes[store] = count_allocated_bytes(os.stat(store.real_path))
+    return used_bytes

@@ -8,8 +8,8 @@ the holder.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Protocol
 
@@ -76,20 +76,13 @@ class Gateway:
     @classmethod
     async def open(cls, name: ImageName, member: Member, block_length: int, *, paired: bool) -> "Gateway":
         """Open the image and wait until the gateway is active or standby. On UserError, the image is unmodified."""
-        try:
-            async with asyncio.timeout(_START_TIMEOUT_SECONDS):
-                gateway = cls(await _open_image(name), member, block_length, paired=paired)
-                try:
-                    await gateway._started
-                except BaseException:
-                    await gateway._close()
-                    raise
-        except TimeoutError:
-            raise UserError(
-                f"{name}: no response from the OSDs within {_START_TIMEOUT_SECONDS:g} s", fix="check ceph status"
-            ) from None
-        except VolumeError as error:
-            raise UserError(str(error)) from None
+        async with _starting(name):
+            gateway = cls(await _open_image(name), member, block_length, paired=paired)
+            try:
+                await gateway._started
+            except BaseException:
+                await gateway._close()
+                raise
         return gateway
 
     @property
@@ -321,6 +314,28 @@ class Gateway:
             await self.listener.set_serving(False)
         await self.volume.idle.wait()
         return self.membership.is_serving
+
+
+async def measure_image(name: ImageName) -> int:
+    """Return the size of an image in bytes, without joining its gateways. Raises UserError."""
+    async with _starting(name):
+        image = await _open_image(name)
+    await _close_with_timeout(image.close())
+    return image.size_bytes
+
+
+@asynccontextmanager
+async def _starting(name: ImageName) -> AsyncIterator[None]:
+    """Limit the time of the first access to an image, and raise UserError if it fails."""
+    try:
+        async with asyncio.timeout(_START_TIMEOUT_SECONDS):
+            yield
+    except TimeoutError:
+        raise UserError(
+            f"{name}: no response from the OSDs within {_START_TIMEOUT_SECONDS:g} s", fix="check ceph status"
+        ) from None
+    except VolumeError as error:
+        raise UserError(str(error)) from None
 
 
 async def _open_image(name: ImageName, volume_id: str = "") -> RbdImage:

@@ -158,7 +158,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
             if site in (serial, names.of(serial)):
                 return serial
         choices = " or ".join(name or serial for serial, name in known.items())
-        raise UserError(f"{option} {site[:40]}: no such site", fix=f"use {choices}")
+        raise UserError(f"{option} {site[:80]}: no such site", fix=f"use {choices}")
 
     def is_this_site(self, site: str) -> bool:
         """Return True if the value of ``--site`` names this array, and False if it names the peer. Raises UserError."""

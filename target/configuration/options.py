@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.broker import broker_flag
-from storage_model.options.sizes import parse_size
 from target.configuration.access import AccessConfig, ChapConfig, check_luns
 from target.configuration.config import ArrayConfig, ArraySection
 from target.configuration.login import LoginConfig
@@ -146,8 +145,6 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
         raise UserError(
             f"{where}: the size is missing", fix="give it first (such as 1GiB), or name an existing file=PATH"
         )
-    if "physical" in values:
-        values["physical"] = parse_size(values["physical"], where)
     labels = dict.fromkeys(("name", "size", "block", "physical", "rbd", "nbd"), where)  # their errors say enough
     origin = Origin(where, option_names={}, labels=labels)
     return read_table(VolumeConfig, {"name": f"volume{lun}"} | values, origin, lun)

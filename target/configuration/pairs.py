@@ -75,26 +75,11 @@ def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) ->
         if pair.volume in paired:
             raise UserError(f"{where} is in two pairs")
         paired.add(pair.volume)
-        _check_can_be_paired(by_name[pair.volume], where)
+        if obstacle := by_name[pair.volume].pairing_obstacle:
+            raise UserError(f"{where} {obstacle}", fix="remove that setting from the volume, or remove the pair")
         members = groups[pair.group]
         members.append(pair)
         if pair.is_stretched is not members[0].is_stretched:
             raise UserError(f"{pair.origin.label('stretched')} must be the same for all pairs of group {pair.group}")
         if len(members) > MAX_GROUP_PAIRS:
             raise UserError(f"{pair.origin.label('group')} = {pair.group!r} has more than {MAX_GROUP_PAIRS} pairs")
-
-
-def _check_can_be_paired(volume: VolumeConfig, where: str) -> None:
-    if volume.memory:
-        raise UserError(f"{where} is in memory: a paired volume needs a file")
-    # The peer must be able to write to a replica, and a medium cannot be ejected at only one site.
-    traits = {"write protected": volume.write_protected, "removable": volume.removable, "encrypted": volume.encrypted}
-    for trait, is_set in traits.items():
-        if is_set:
-            raise UserError(f"{where} is {trait}, which a paired volume cannot be")
-    for key in volume.inquiry_fields:
-        # The arrays do not compare these fields, and multipathd selects the settings of a path by them.
-        raise UserError(
-            f"{where} sets {key}, but both replicas of a pair must report pairvol's own",
-            fix=f"remove {key} from the volume",
-        )

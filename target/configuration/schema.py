@@ -25,7 +25,7 @@ from storage_model.errors import UserError, did_you_mean
 from storage_model.formats import FrozenStruct
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import SecretSource, is_env_var_name
-from storage_model.options.sizes import format_exact_size, parse_copy_rate, parse_size
+from storage_model.options.sizes import format_exact_size, parse_copy_rate
 
 Document: TypeAlias = dict[str, Any]
 """A parsed TOML file, or one of its tables."""
@@ -101,6 +101,12 @@ class Converted(FrozenStruct, frozen=True):
 
 class Metavar(FrozenStruct, frozen=True):
     """The annotation that gives the placeholder for a setting's value on the command line."""
+
+    text: str
+
+
+class Help(FrozenStruct, frozen=True):
+    """The annotation of a key that is also an option of a management command, with the option's help."""
 
     text: str
 
@@ -327,7 +333,6 @@ def _check_variable_name(text: str, where: str) -> str:
 
 ADDRESS = Converted(parse_address)
 ADDRESSES = list_of(parse_address)
-SIZE = Converted(parse_size, format_exact_size)
 COPY_RATE = Converted(parse_copy_rate, lambda rate: format_exact_size(rate) if rate else "unlimited")
 OptionalPath = Annotated[str | None, RELATIVE_PATH]
 OptionalVariable = Annotated[str | None, Converted(_check_variable_name)]

@@ -8,23 +8,28 @@ from msgspec import Meta, field
 
 from storage_model.errors import UserError
 from storage_model.health.facts import VolumeVerb
+from storage_model.options.sizes import format_exact_size, parse_size
 from target.configuration.schema import (
     FILE_ONLY,
     RELOADABLE,
-    SIZE,
     Converted,
     Document,
+    Help,
+    Key,
     Metavar,
     RecordedAs,
     Table,
+    list_keys,
     one_of,
 )
 
 MAX_VOLUMES = 4096
 MAX_LUN = 16383
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
-# A pair name is also used in a file name, an MQTT topic and a pairvol column. The 31-character limit follows CCI.
-_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,30}")
+MAX_NAME_LENGTH = 63
+"""That of a DNS label, so that the names that Kubernetes and OpenStack generate from a UUID fit."""
+_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*")  # a name is also part of a file name and of an MQTT topic
+_PATH = re.compile(r".*/.*|.*\.[A-Za-z][A-Za-z0-9]+")
 _IMAGE = re.compile(r"[^/@\0]+(/[^/@\0]+){1,2}")
 _NBD = re.compile(r"nbds?(\+unix|\+vsock)?://[^\0]+")
 
@@ -47,9 +52,21 @@ class Pending(Enum):
 
 def check_name(text: str, where: str) -> str:
     """Return ``text`` if it is a valid name for a volume, pair or group; otherwise raise UserError."""
-    if not _NAME.fullmatch(text):
-        raise UserError(f"{where}: {text!r} is not a name (1 to 31 letters, digits, '_', '-', '.')")
+    if len(text) > MAX_NAME_LENGTH or not _NAME.fullmatch(text):
+        raise UserError(f"{where}: {text!r} is not a name (1 to {MAX_NAME_LENGTH} letters, digits, '_', '-', '.')")
     return text
+
+
+def parse_volume_size(text: str, where: str, spelling: str = "{key}={value}") -> int:
+    """Like ``parse_size``, but the error for a path or a URI shows its key, in the format ``spelling``."""
+    if _PATH.fullmatch(text) and not re.fullmatch(r"[0-9.]+\w{0,2}", text):
+        setting = spelling.format(key="nbd" if _NBD.fullmatch(text) else "file", value=text)
+        raise UserError(f"{where}: {text!r} is not a size", fix=f"to name the backing store, use {setting}")
+    return parse_size(text, where)
+
+
+def _parse_physical_length(value: int | str, where: str) -> int:
+    return value if isinstance(value, int) else parse_size(value, where)
 
 
 def _parse_block_length(value: object, where: str) -> int:
@@ -64,6 +81,8 @@ def _inquiry_text(length: int) -> Meta:
 
 
 NAME = Converted(check_name)
+SIZE = Converted(parse_volume_size, format_exact_size)
+_PHYSICAL_LENGTH = Converted(_parse_physical_length, int, int)
 _BLOCK_LENGTH = Converted(_parse_block_length, int, int)
 _PROVISIONING = one_of({"thin": True, "full": False})
 _PENDING = one_of({each.value: each for each in Pending})
@@ -72,8 +91,10 @@ _PENDING = one_of({each.value: each for each in Pending})
 class VolumeConfig(Table, frozen=True, kw_only=True):
     """One volume and its LUN. A key is also a setting of ``--volume``, unless it is ``FILE_ONLY``.
 
+    A key with ``Help`` is also an option of ``pairvol volume add``.
+
     If the hosts of a pair can see a new key, or safety depends on it, either make it ``RecordedAs`` and compare it in
-    the handshake, or reject it in ``pairs.py``.
+    the handshake, or reject it in :attr:`pairing_obstacle`.
     """
 
     name: Annotated[str, NAME, Metavar("NAME")]
@@ -84,44 +105,44 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     """The volume number that `pairvol` shows, 1 to 65535. Default: position, from 1."""
     size_bytes: Annotated[int | None, SIZE, RELOADABLE, RecordedAs("size_bytes")] = field(name="size", default=None)
     """Required unless `file` exists. Not allowed with `rbd` or `nbd`. Default: size of the backing store."""
-    file: Annotated[str | None, Metavar("PATH")] = None
+    file: Annotated[str | None, Metavar("PATH"), Help("file or block device (default: in the state directory)")] = None
     """A file or block device. Without any backing store and without `state_dir`, the volume is in memory.
     Default: `NAME.img` in `state_dir`."""
-    memory: bool = False
+    memory: Annotated[bool, Help("keep the data in memory, until the array stops")] = False
     """Whether to keep the volume in memory even with a `state_dir`."""
-    nbd: Annotated[str | None, Metavar("URI")] = None
+    nbd: Annotated[str | None, Metavar("URI"), Help("NBD export, such as nbd://HOST/NAME")] = None
     """An NBD URI: `nbd://HOST/NAME` or `nbd+unix://?socket=PATH`."""
-    rbd: Annotated[str | None, Metavar("POOL/IMAGE")] = None
+    rbd: Annotated[str | None, Metavar("POOL/IMAGE"), Help("Ceph RBD image")] = None
     """A [Ceph image](ceph.md): `POOL/IMAGE` or `POOL/NAMESPACE/IMAGE`."""
-    ceph_conf: Annotated[str | None, Metavar("FILE")] = None
+    ceph_conf: Annotated[str | None, Metavar("FILE"), Help("Ceph configuration file")] = None
     """The Ceph configuration file. Default: Ceph's default."""
-    ceph_user: Annotated[str | None, Metavar("NAME")] = None
+    ceph_user: Annotated[str | None, Metavar("NAME"), Help("Ceph user")] = None
     """The Ceph user. Default: Ceph's default."""
-    block_length: Annotated[int, _BLOCK_LENGTH, Metavar("512|4096"), RecordedAs("block_length")] = field(
-        name="block", default=512
-    )
+    block_length: Annotated[
+        int, _BLOCK_LENGTH, Metavar("512|4096"), Help("block size (default: 512)"), RecordedAs("block_length")
+    ] = field(name="block", default=512)
     """The logical block length in bytes: 512 or 4096."""
-    physical_block_length: Annotated[int | None, Metavar("SIZE"), RecordedAs("physical")] = field(
-        name="physical", default=None
-    )
+    physical_block_length: Annotated[
+        int | None, _PHYSICAL_LENGTH, Metavar("SIZE"), Help("physical block size"), RecordedAs("physical")
+    ] = field(name="physical", default=None)
     """The reported physical block length in bytes: a power of two, at most 1 MiB. Default: same as `block`."""
     thin: Annotated[bool, _PROVISIONING, RecordedAs("provisioning")] = field(name="provisioning", default=True)
     """`"thin"` is sparse and supports UNMAP. `"full"` allocates all space at creation."""
-    write_protected: bool = False
+    write_protected: Annotated[bool, Help("serve an existing store read-only")] = False
     """Whether the volume is read-only. Several arrays can then serve the same file."""
-    removable: bool = False
+    removable: Annotated[bool, Help("let hosts eject the medium")] = False
     """Whether hosts can eject and load the medium."""
-    encrypted: bool = False
+    encrypted: Annotated[bool, Help("encrypt the data, under the key in FILE.key")] = False
     """Whether to encrypt with AES-XTS, under the key in `FILE.key`."""
-    quorum: Annotated[bool, RecordedAs("quorum")] = False
+    quorum: Annotated[bool, Help("make it a quorum disk"), RecordedAs("quorum")] = False
     """Whether the volume is a [quorum disk](quorum-disk.md)."""
     pending: Annotated[Pending | None, _PENDING, RELOADABLE, FILE_ONLY] = None
     """Set by an unfinished `pairvol volume add`, `set` or `remove`. Hosts cannot see the volume."""
-    vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT")] = None
+    vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT"), Help("vendor in the INQUIRY data")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
-    product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT")] = None
+    product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT"), Help("product in the INQUIRY data")] = None
     """The product in the INQUIRY data: 1 to 16 printable ASCII characters. Default: VIRTUAL DISK."""
-    revision: Annotated[str | None, _inquiry_text(4), Metavar("TEXT")] = None
+    revision: Annotated[str | None, _inquiry_text(4), Metavar("TEXT"), Help("revision in the INQUIRY data")] = None
     """The revision in the INQUIRY data: 1 to 4 printable ASCII characters. Default: 0001."""
 
     @property
@@ -133,6 +154,19 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     def remote_url(self) -> str | None:
         """The URL of the NBD export or RBD image, or None if the backing store is local."""
         return self.nbd if self.rbd is None else f"rbd:{self.rbd}"
+
+    @property
+    def pairing_obstacle(self) -> str:
+        """The reason why the volume cannot be replicated, to follow its name, or ""."""
+        obstacles = {
+            "is in memory, and a replica must outlive a restart": self.memory,
+            "is write-protected, and the peer must be able to write to a replica": self.write_protected,
+            "is removable, and a medium cannot be ejected at only one site": self.removable,
+            "is encrypted, and its key exists at only one site": self.encrypted,
+        }
+        # The arrays do not compare these fields, and multipathd selects the settings of a path by them.
+        obstacles |= {f"sets {key}, and both replicas must report pairvol's own": True for key in self.inquiry_fields}
+        return next((text for text, applies in obstacles.items() if applies), "")
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:
@@ -178,3 +212,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             )
         if self.removable and self.rbd:
             raise UserError(f"{where}: an RBD image is not removable, because other gateways may serve it")
+
+
+def list_add_options() -> dict[str, Key]:
+    """Return the keys that ``pairvol volume add`` offers, by their option."""
+    return {f"--{name.replace('_', '-')}": key for name, key in list_keys(VolumeConfig).items() if key.find(Help)}

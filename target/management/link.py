@@ -159,7 +159,7 @@ def is_this_site(context: Context, name: str) -> bool:
     config, (_, link) = context.array.config, require_link(context)
     own, other = config.site or config.serial, link.peer_site or link.peer_serial
     if name not in (own, other, config.serial, link.peer_serial):
-        raise UserError(f"there is no site {name[:40]!r}; the sites are {own} and {other}")
+        raise UserError(f"there is no site {name[:80]!r}; the sites are {own} and {other}")
     return name in (own, config.serial)
 
 

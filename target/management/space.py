@@ -12,6 +12,7 @@ from storage_model.management.plan import SpaceNeed
 from storage_model.options.sizes import format_bytes
 from target.array.array import Array
 from target.volumes.block_device import is_block_device
+from target.volumes.file_system import count_allocated_bytes
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 
@@ -57,8 +58,7 @@ async def measure_allocation(path: Path | None) -> int:
     """Return the bytes that a file occupies, or 0 if that is unknown, as for a block device."""
     with suppress(OSError, StoreUnresponsive):
         if path is not None:
-            status = await access_store(path, path.stat)
-            return min(status.st_size, status.st_blocks * 512)
+            return count_allocated_bytes(await access_store(path, path.stat))
     return 0
 
 

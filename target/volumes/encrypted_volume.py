@@ -76,7 +76,7 @@ class KeyFile:
     @classmethod
     def open(cls, volume: Path) -> "KeyFile":
         """Load the key of a volume file, or generate one if the file is missing or empty. Blocks; raises UserError."""
-        path = _key_path(volume)
+        path = key_path(volume)
         try:
             if volume.exists() and volume.stat().st_size and not path.exists():
                 raise UserError(f"volume file {volume}: its key {path} is missing", fix="restore it to read the volume")
@@ -116,7 +116,7 @@ def check_has_no_key(volume: Path) -> None:
 
     A host would mistake the ciphertext for a blank disk and overwrite it.
     """
-    path = _key_path(volume)
+    path = key_path(volume)
     if os.path.exists(path):  # unlike Path.exists, never raises; opening the volume reports any error
         raise UserError(
             f"volume file {volume}: its key {path} exists, so the volume is encrypted",
@@ -124,7 +124,7 @@ def check_has_no_key(volume: Path) -> None:
         )
 
 
-def _key_path(volume: Path) -> Path:
+def key_path(volume: Path) -> Path:
     return volume.with_name(volume.name + ".key")
 
 

@@ -300,3 +300,8 @@ class FileExtents:
             if error.errno == errno.EINVAL:  # a block device reports no holes: treat all of it as data
                 return position if whence == os.SEEK_DATA else sys.maxsize
             raise
+
+
+def count_allocated_bytes(status: os.stat_result) -> int:
+    """Return the space that a regular file occupies. The file system's own blocks cannot make it exceed the size."""
+    return min(status.st_size, status.st_blocks * 512)

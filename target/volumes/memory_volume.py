@@ -42,6 +42,10 @@ class MemoryVolume:
     def block_length(self) -> int:
         return self._block_length
 
+    @property
+    def used_bytes(self) -> int:
+        return min(self._size_bytes, len(self._chunks) * CHUNK_BYTES)
+
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume. The new blocks read as zeros."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length

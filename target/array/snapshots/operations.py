@@ -24,7 +24,7 @@ def find_volumes(array: Array, name: str) -> list[str]:
     if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
         return found
     hint = did_you_mean(name, _list_names(config)) or "; see pairvol volume list"
-    raise UserError(f"{config.site_name} serves no volume, pair or group {name[:40]}{hint}")
+    raise UserError(f"{config.site_name} serves no volume, pair or group {name[:80]}{hint}")
 
 
 def _list_names(config: ArrayConfig) -> set[str]:
@@ -45,7 +45,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     if not records:
         listing = f"; see pairvol snapshot list {name}" + ("" if array.peer is None else ", and check --site")
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
-        raise UserError(f"{name} has no snapshot {snapshot[:40]} at {site}{hint}")
+        raise UserError(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}")
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
         raise UserError(f"several snapshots are called {snapshot}", fix=f"instead of {name}, give one of {scopes}")

@@ -202,7 +202,7 @@ class Reconciler:
             )
         except UserError:  # after a restore from a backup, the requested file exists and has unknown data
             path = await volume.choose_file(entry.settings, None, is_trusted=False)
-        await volume.create(entry.settings, path, origin, is_hidden=True)
+        await volume.create(entry.settings, {"file": str(path)}, origin, is_hidden=True)
 
     async def _create_pair(self, volume: VolumeDropIn, control: PairControl, creation: Creation) -> bool:
         replica = control.replica

@@ -31,6 +31,7 @@ from target.replication.control.control import PairControl
 from target.replication.resync.data_scan import has_data
 from target.volumes.atomic_write_log import log_path
 from target.volumes.block_device import is_block_device
+from target.volumes.encrypted_volume import key_path
 from target.volumes.file_opening import file_size, open_descriptor, probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
@@ -127,7 +128,9 @@ class VolumeDropIn:
 
     # Creation
 
-    async def choose_file(self, settings: VolumeSettings, requested: str | None, *, is_trusted: bool) -> Path:
+    async def choose_file(
+        self, settings: VolumeSettings, requested: str | None, *, is_trusted: bool, is_read_only: bool = False
+    ) -> Path:
         """Return the usable path for a new volume. The default is never an existing file, which would hold old data.
 
         Unless ``is_trusted``, the path comes from the peer, which must not read or overwrite files of this machine.
@@ -147,33 +150,35 @@ class VolumeDropIn:
                 fix=f"for any other path, first run pairvol volume add {self.name} SIZE --file PATH there, and then"
                 " omit --peer-file",
             )
-        volume_id = await access_store(path, partial(_probe_new_file, path, settings))
+        volume_id = await access_store(path, partial(_probe_new_file, path, settings, is_read_only))
         await self._array.storage.served_files.check_not_copy(path, volume_id, self.name, config.volumes)
         return path
 
     async def _find_unused_file(self, directory: Path, configured: Collection[Path]) -> Path:
         path, number = directory / f"{self.name}.img", 1
-        while path in configured or await _exists(path):
+        while path in configured or await _exists(path) or await _exists(key_path(path)):
             path = directory / f"{self.name}.{(number := number + 1)}.img"
         return path
 
     async def create(
-        self, settings: VolumeSettings, path: Path, origin: Change | None = None, *, is_hidden: bool
+        self, settings: VolumeSettings, store: Document, origin: Change | None = None, *, is_hidden: bool
     ) -> None:
-        """Configure a new volume on the result of :meth:`choose_file`, with its pair if it has an ``origin``.
+        """Configure a new volume, with its pair if it has an ``origin``.
 
+        ``store`` has the keys that belong to this site alone. Its ``file`` is the result of :meth:`choose_file`.
         A volume that is to get another WWID ``is_hidden``, so that hosts never see it under the one of its store.
         """
-        config, is_new = self._reloader.config, not await _exists(path)
-        base = self._base
+        config, path = self._reloader.config, Path(store["file"]) if "file" in store else None
+        is_new = path is not None and not await _exists(path)
         ldevs = {each.ldev for each in self._reloader.lun_history} | {each.ldev for each in config.volumes}
         pending = None if not is_hidden else Pending.CREATE if is_new else Pending.IMPORT
         entry = {
             "name": self.name,
-            "file": path.name if path.parent == base else str(path),
+            **store,
+            "file": path and (path.name if path.parent == self._base else str(path)),
             "lun": settings.lun,
             "ldev": first_free(ldevs, settings.lun + 1, 1),
-            "size": format_exact_size(settings.size_bytes),
+            "size": None if "nbd" in store or "rbd" in store else format_exact_size(settings.size_bytes),
             "block": settings.block,
             "physical": settings.physical,
             "provisioning": "thin" if settings.is_thin else "full",
@@ -183,7 +188,7 @@ class VolumeDropIn:
         try:
             await self._write({"volumes": [entry], **({} if origin is None else self._render_pair(settings, origin))})
         except UserError:
-            if is_new:
+            if path and is_new:
                 await _delete_file(path)
             raise
 
@@ -293,7 +298,7 @@ class VolumeDropIn:
         if is_paired:
             await _delete_file(self._bitmap_path)
         if erased is not None:
-            await _delete_file(erased)
+            await _delete_file(erased, *([key_path(erased)] if volume.encrypted else []))
             await array.storage.served_files.forget(volume)
 
     @property
@@ -342,10 +347,12 @@ async def probe_file_data(path: Path, block_length: int) -> bool:
         await store.close()
 
 
-def _probe_new_file(path: Path, settings: VolumeSettings) -> str:
+def _probe_new_file(path: Path, settings: VolumeSettings, is_read_only: bool) -> str:
     """Return the volume ID of ``path``, or "". Blocks; raises UserError unless a new volume could use it."""
     size_bytes = settings.size_bytes
-    volume_id, _ = probe_file(path, size_bytes, settings.block, read_only=False, thin=settings.is_thin, is_served=False)
+    volume_id, _ = probe_file(
+        path, size_bytes, settings.block, read_only=is_read_only, thin=settings.is_thin, is_served=False
+    )
     if not os.path.lexists(path):
         _check_file_size(path.parent, size_bytes)
     return volume_id
@@ -380,9 +387,9 @@ async def _exists(path: Path) -> bool:
     return await access_store(path, partial(os.path.lexists, path))
 
 
-async def _delete_file(path: Path) -> None:
+async def _delete_file(path: Path, *others: Path) -> None:
     def delete() -> None:
-        for each in (sidecar_path(path), log_path(path), path):
+        for each in (sidecar_path(path), log_path(path), path, *others):
             with suppress(OSError):
                 each.unlink()
 

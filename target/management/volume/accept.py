@@ -39,7 +39,7 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
     async with context.this_site():
         volume = next((each for each in context.reloader.config.volumes if each.name == name), None)
         if volume is None:
-            raise UserError(f"{context.site} has no volume {name[:40]!r}", fix="see pairvol volume list")
+            raise UserError(f"{context.site} has no volume {name[:80]!r}", fix="see pairvol volume list")
         doubt = _find_cause(array, name)
         await context.present(Plan() if doubt is None else await _plan(context, volume, doubt, request.same_data))
         if doubt is not None:

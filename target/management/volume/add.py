@@ -16,12 +16,14 @@ from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntr
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeAtSite, VolumeResult
-from storage_model.options.sizes import format_exact_size, parse_size
-from storage_model.pair.protection import Protection
+from storage_model.options.sizes import format_exact_size
 from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.protection import Protection
+from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.configuration.lun_history import first_free
-from target.configuration.volumes import MAX_LUN, Pending, check_name
+from target.configuration.schema import Document, Origin, read_table, write_table
+from target.configuration.volumes import MAX_LUN, Pending, VolumeConfig, check_name, list_add_options, parse_volume_size
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import probe_file_data
@@ -46,6 +48,7 @@ from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
 
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
+_EXAMPLE_SIZE = "100G"
 _LINUX_WWID = re.compile(r"3(6[0-9a-f]{31}|[235][0-9a-f]{15})")  # "3", then an NAA designator (SPC-4 7.8.6.6)
 
 
@@ -68,7 +71,7 @@ class _DeadHostsRequest(Request, frozen=True):
 
 
 class _NewStore(Message, frozen=True):
-    """The file or device that a site would use for a volume that it does not have."""
+    """The store that a site would use for a volume that it does not have. ``path`` may be a URL, or "memory"."""
 
     path: str
     has_data: bool
@@ -77,11 +80,11 @@ class _NewStore(Message, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Addition:
-    """The planned entry of a replicated volume. ``own_file`` is the store that the operator has chosen at this site."""
+    """The planned entry of a replicated volume. ``own_store`` has the keys of this site's store, if it was given."""
 
     entry: VolumeEntry
     plan: Plan
-    own_file: Path | None
+    own_store: Document | None
     wwid: str | None
     dead_hosts: tuple[str, ...]
     """The hosts whose registrations the local volumes lose, because a pair cannot inherit them."""
@@ -90,17 +93,20 @@ class Addition:
 @handles(VOLUME_ADD)
 async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResult:
     """Add a volume, or replicate a local one. Return its LUN, WWID and URLs once it is protected."""
-    name, settings = check_name(request.name, "volume name"), _parse_request(context, request)
+    name, wanted = request.name, _parse_volume(context, request)
+    settings = _parse_settings(request, wanted)
     if settings.mode is Mode.LOCAL:
-        return await _add_local(context, request, settings)
+        return await _add_local(context, request, wanted, settings)
     async with changing_catalog(context, needs_peer=True) as change:
         with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
             await change.wait_for_removal(name)
         before = await inspect_sites(change.sites, name)
+        _check_same_options(context, request, wanted)
+        settings = replace(settings, size_bytes=await _find_size(context, request, wanted, before))
         for site, file in zip(before, (request.file, request.peer_file), strict=True):
             _check_existing(site, request, settings, file)
             _check_wwid_unused(site, request)
-        if addition := await plan_addition(change, before, name, settings, request):
+        if addition := await plan_addition(change, before, name, settings, (request, wanted)):
             await context.present(addition.plan)
             await replicate(change, name, addition)
         else:
@@ -110,31 +116,91 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
     return await wait_until_protected(context, describe_result(name, before, after))
 
 
-def _parse_request(context: Context, request: VolumeAddRequest) -> VolumeSettings:
-    """Return the requested settings, with LUN 0 unless one is given. Raises UserError."""
-    size_bytes, block, mode, lun = parse_size(request.size, "size"), request.block, request.mode, request.lun
-    files = [file for file in (request.file, request.peer_file) if file is not None]
-    needs_pair = request.group or request.peer_file
+def _parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
+    """Return the request as a ``[[volumes]]`` section, with a placeholder for a default file. Raises UserError."""
+    options = {key.name: option for option, key in list_add_options().items()}
+    if unknown := request.options.keys() - (options.keys() - asdict(request).keys()):
+        raise UserError(f"volume add has no option {min(unknown)[:40]!r}", fix="see pairvol volume add --help")
+    values: Document = {"name": check_name(request.name, "volume name"), **request.options, "block": request.block}
+    values |= {"quorum": request.quorum, "provisioning": "full" if request.full else "thin"}
+    if request.size is not None:
+        values["size"] = str(parse_volume_size(request.size, "size", "--{key} {value}"))
+    stores = [
+        options[key] for key in ("file", "memory", "nbd", "rbd") if request.options.get(key, asdict(request).get(key))
+    ]
+    is_existing = bool(stores) and stores != ["--memory"]
+    paths = [str(path) for path in (request.file, request.peer_file, values.get("ceph_conf")) if path is not None]
     for is_invalid, message in (
-        (size_bytes % block, f"size: {size_bytes} bytes are not a whole number of {block}-byte blocks"),
+        (stores[1:], f"{' and '.join(stores)} are different backing stores; give only one"),
+        (
+            (is_existing or paths) and not context.is_local,
+            "--file, --peer-file, --nbd and --rbd work only on the array's machine",
+        ),
+        (not all(map(os.path.isabs, paths)), "--peer-file must be an absolute path"),
+        (values.get("write_protected") and not is_existing, "--write-protected requires --file, --nbd or --rbd"),
+        (values.get("memory") and request.size is None, f"--memory requires SIZE, such as {_EXAMPLE_SIZE}"),
+    ):
+        if is_invalid:
+            raise UserError(message)
+    if request.file is not None or not stores:
+        values["file"] = request.file or f"{request.name}.img"
+    return read_table(VolumeConfig, values, Origin(option_names=options))
+
+
+def _parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
+    """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
+    mode, lun, needs_pair = request.mode, request.lun, request.group or request.peer_file
+    for is_invalid, message in (
         (request.fence is not None and mode is not Mode.REPLICATED, "--fence requires --active-passive"),
         (mode is Mode.LOCAL and needs_pair, "--group and --peer-file require --active-active or --active-passive"),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
-        (files and not context.is_local, "--file and --peer-file work only on the array's machine"),
         (request.wwid is not None and request.file is None, "--wwid requires --file, which has the disk's data"),
         (
             request.wwid is not None and not _LINUX_WWID.fullmatch(request.wwid),
             "--wwid must be 3 and then the 32 or 16 hexadecimal digits of an NAA identifier, as multipath -ll shows it",
         ),
-        (not all(map(os.path.isabs, files)), "--peer-file must be an absolute path"),
     ):
         if is_invalid:
             raise UserError(message)
+    if mode is not Mode.LOCAL and wanted.pairing_obstacle:
+        problem = f"volume {request.name} cannot be replicated: it {wanted.pairing_obstacle}"
+        raise UserError(problem, fix="omit that option, or add it with --local")
     group = (
         "" if mode is Mode.LOCAL else check_name(request.name if request.group is None else request.group, "--group")
     )
-    traits = not request.full, request.quorum, mode, group, request.fence or "never"
-    return VolumeSettings(lun or 0, size_bytes, block, None, *traits)
+    geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
+    return VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group, request.fence or "never")
+
+
+async def _find_size(
+    context: Context, request: VolumeAddRequest, wanted: VolumeConfig, sites: Sequence[InspectedSite]
+) -> int:
+    """Return the requested size in bytes, or else that of the existing volume or store. Raises UserError.
+
+    It is 0 for a new local volume on a server, which may accept only one connection, as qemu-nbd does by default.
+    """
+    if wanted.size_bytes is not None:
+        return wanted.size_bytes
+    if sites[0].facts.volume is None and (request.file or wanted.remote_url):
+        is_needed = request.file or request.mode is not Mode.LOCAL
+        return await measure_backend(wanted, context.array.config) if is_needed else 0
+    for _, volume in list_replicas(sites):
+        return volume.settings.size_bytes
+    fix = f"give it after the name, such as {_EXAMPLE_SIZE}, or name an existing store with --file, --nbd or --rbd"
+    raise UserError(f"the size of volume {request.name} is missing", fix=fix)
+
+
+def _check_same_options(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> None:
+    """Raise UserError if this site has the volume, but without one of the requested ``options``."""
+    if (config := open_volume(context, request.name).config) is None:
+        return
+    for option, key in list_add_options().items():
+        if key.name in request.options and getattr(config, key.attribute) != (value := getattr(wanted, key.attribute)):
+            argument = option if value is True else f"{option} {value}"
+            raise UserError(
+                f"volume {request.name} exists at {context.site} without {argument}",
+                fix="repeat the original options, or choose another name",
+            )
 
 
 def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: VolumeSettings, file: str | None) -> None:
@@ -179,7 +245,24 @@ async def choose_store(context: Context, request: _StoreRequest) -> _NewStore:
     path = await open_volume(context, request.name).choose_file(
         request.settings, request.file, is_trusted=context.is_local
     )
-    return _NewStore(str(path), await probe_file_data(path, request.settings.block), await measure_allocation(path))
+    return await _examine_file(path, request.settings)
+
+
+async def _examine_file(path: Path, settings: VolumeSettings) -> _NewStore:
+    return _NewStore(str(path), await probe_file_data(path, settings.block), await measure_allocation(path))
+
+
+async def _choose_own_store(
+    context: Context, request: VolumeAddRequest, wanted: VolumeConfig, settings: VolumeSettings
+) -> tuple[_NewStore, Document]:
+    """Return the store of a new volume at this site, and its keys for ``VolumeDropIn.create``. Raises UserError."""
+    keys = {name: value for name, value in write_table(wanted).items() if name in request.options}
+    if wanted.file is None:  # a server's store is assumed to have data, so that no initial copy overwrites it
+        return _NewStore(wanted.remote_url or "memory", not wanted.memory, 0), keys
+    path = await open_volume(context, request.name).choose_file(
+        settings, request.file, is_trusted=context.is_local, is_read_only=wanted.write_protected
+    )
+    return await _examine_file(path, settings), keys | {"file": str(path)}
 
 
 @step("volume.plan-space", is_read_only=True)
@@ -190,15 +273,16 @@ async def plan_space(context: Context, request: _FillRequest) -> Plan:
 
 
 def _plan_store(site: InspectedSite, store: _NewStore, settings: VolumeSettings) -> Plan:
-    where, size = site.facts.name, format_exact_size(settings.size_bytes)
+    where, size = site.facts.name, f" of {format_exact_size(settings.size_bytes)}" if settings.size_bytes else ""
     source = f"with the data in {store.path}" if store.has_data else f"in {store.path}"
-    return Plan((f"add a volume of {size} as LUN {settings.lun} at {where}, {source}",))
+    return Plan((f"add a volume{size} as LUN {settings.lun} at {where}, {source}",))
 
 
 async def _plan_filling(site: InspectedSite, path: str, settings: VolumeSettings, data_bytes: int) -> Plan:
     """Return the space that the store ``path`` needs if the volume has ``data_bytes`` of data."""
     size_bytes = data_bytes if settings.is_thin else settings.size_bytes
-    return await site.site.run(plan_space, _FillRequest(path, size_bytes)) if size_bytes else Plan()
+    is_needed = size_bytes and os.path.isabs(path)  # not for memory or a URL
+    return await site.site.run(plan_space, _FillRequest(path, size_bytes)) if is_needed else Plan()
 
 
 def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str, requested: int | None) -> int:
@@ -231,13 +315,17 @@ def check_names(context: Context, sites: Sequence[InspectedSite], name: str, set
         raise UserError(f"group {group} consists of {other} volumes", fix=f"use {other.option}, or another --group")
 
 
-async def _add_local(context: Context, request: VolumeAddRequest, settings: VolumeSettings) -> VolumeResult:
+async def _add_local(
+    context: Context, request: VolumeAddRequest, wanted: VolumeConfig, settings: VolumeSettings
+) -> VolumeResult:
     """Add a volume at this site only. Its LUN is free at a connected peer too, so that it can be replicated later."""
     volume = open_volume(context, request.name)
     async with context.this_site():
         (here,), others = await inspect_sites([context], volume.name), []
         with suppress(UserError):
             others = await inspect_sites([context.peer], volume.name)
+        _check_same_options(context, request, wanted)
+        settings = replace(settings, size_bytes=await _find_size(context, request, wanted, [here]))
         _check_existing(here, request, settings, request.file)
         for site in (here, *others):
             _check_wwid_unused(site, request)
@@ -252,12 +340,12 @@ async def _add_local(context: Context, request: VolumeAddRequest, settings: Volu
                 settings,
                 lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
             )
-            store = await context.run(choose_store, _StoreRequest(volume.name, settings, request.file))
+            store, keys = await _choose_own_store(context, request, wanted, settings)
             exposure = _plan_inherited_hosts(change, volume.name, [here], here)
             space = await _plan_filling(here, store.path, settings, 0)
             await context.present(_plan_store(here, store, settings) + space + exposure)
             with context.job.protected():
-                await volume.create(settings, Path(store.path), is_hidden=request.wwid is not None)
+                await volume.create(settings, keys, is_hidden=request.wwid is not None)
         with context.job.protected():
             await _import_wwid(context, volume.name, request.wwid)
             await volume.set_pending(None)
@@ -278,9 +366,13 @@ async def plan_addition(
     sites: Sequence[InspectedSite],
     name: str,
     settings: VolumeSettings,
-    request: VolumeAddRequest | None = None,
+    command: tuple[VolumeAddRequest, VolumeConfig] | None = None,
 ) -> Addition | None:
-    """Plan to replicate the volume ``name``, or return None if its pair exists. Raises UserError."""
+    """Plan to replicate the volume ``name``, or return None if its pair exists. Raises UserError.
+
+    ``command`` is the request of ``volume add`` and its parsed form, and None for ``volume set``.
+    """
+    request, own_store = None if command is None else command[0], None
     context, replicas, known = change.context, list_replicas(sites), change.catalog.volumes.get(name)
     paired_count = sum(volume.is_paired for _, volume in replicas)
     if known is not None and known.removal is not None and paired_count < 2:  # too late to cancel the removal
@@ -290,7 +382,7 @@ async def plan_addition(
             raise UserError(f"only one site has pair {name} in its configuration", fix="see pairvol health")
         return None
     check_names(context, sites, name, settings)
-    physical = next((volume.settings.physical for _, volume in replicas), None)
+    physical = next((volume.settings.physical for _, volume in replicas), settings.physical)
     settings = replace(
         settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical
     )
@@ -300,7 +392,11 @@ async def plan_addition(
     plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
     for site, file in zip(sites, files, strict=True):
         if (volume := site.facts.volume) is None:
-            store = stores[site.facts.serial] = await site.site.run(choose_store, _StoreRequest(name, settings, file))
+            if command is not None and site is sites[0] and (file or command[1].remote_url):
+                store, own_store = await _choose_own_store(context, *command, settings)
+            else:
+                store = await site.site.run(choose_store, _StoreRequest(name, settings, file))
+            stores[site.facts.serial] = store
             plan += _plan_store(site, store, settings)
             with_data += [site] if store.has_data else []
         else:
@@ -315,21 +411,20 @@ async def plan_addition(
     data_bytes = imported.allocated_bytes if imported else await source.site.run(measure_data, VolumeRequest(name))
     for site in sites:
         path = stores[site.facts.serial].path if site.facts.volume is None else site.facts.volume.location
-        if os.path.isabs(path):  # not memory or a URL
-            plan += await _plan_filling(site, path, settings, data_bytes)
+        plan += await _plan_filling(site, path, settings, data_bytes)
     creation = Creation(
         source.facts.serial,
         after_epoch=max(site.facts.epoch for site in sites),
         is_empty=not (replicas or with_data),
         should_overwrite=replaced is not None,
     )
-    (here, peer), (own_file, peer_file) = (site.facts.serial for site in sites), files
-    adopted_at = (*(site.facts.serial for site, _ in replicas), *([here] if own_file and here in stores else []))
+    (here, peer), peer_file = (site.facts.serial for site in sites), files[1]
+    adopted_at = (*(site.facts.serial for site, _ in replicas), *([here] if own_store else []))
     entry = VolumeEntry(settings, creation, adopted_at, {peer: peer_file} if peer_file else {})
     plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
     if known is None:
         plan += _plan_inherited_hosts(change, name, sites, source)
-    return Addition(entry, plan, Path(stores[here].path) if own_file and here in stores else None, wwid, dead_hosts)
+    return Addition(entry, plan, own_store, wwid, dead_hosts)
 
 
 def _plan_inherited_hosts(
@@ -358,6 +453,9 @@ def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings
         raise UserError(f"{where} has a pair in {source}", fix=f"run pairvol cci paircreate {name}")
     if volume.is_offline:
         raise UserError(f"{where} is offline", fix="see pairvol health")
+    if volume.pairing_obstacle:
+        problem = f"{where} cannot be replicated: it {volume.pairing_obstacle}"
+        raise UserError(problem, fix="add another volume without that setting, and copy the data at a host")
     if len({(each.block, each.is_thin, each.is_quorum) for each in (volume.settings, settings)}) > 1:
         problem = f"{where} has another block size, provisioning or quorum setting"
         raise UserError(problem, fix=f"if its data is not needed, first run pairvol volume remove {name} there")
@@ -436,8 +534,8 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
     for site in change.sites if addition.dead_hosts else ():
         await site.run(drop_registrations, _DeadHostsRequest(name, addition.dead_hosts))
     with change.context.job.protected():
-        if addition.own_file is not None:  # paths stay out of the catalog, so the reconciler adopts this store
-            await volume.create(entry.settings, addition.own_file, is_hidden=True)
+        if addition.own_store is not None:  # paths stay out of the catalog, so the reconciler adopts this store
+            await volume.create(entry.settings, addition.own_store, is_hidden=True)
         await _import_wwid(change.context, name, addition.wwid)
     is_own_file_new = volume.config is not None and volume.config.pending is Pending.CREATE
     try:
@@ -452,7 +550,7 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
                 hidden_at = next(others) if entry.creation.should_overwrite else ""
                 undoing = Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at)
                 await change.remove_volume(name, replace(entry, removal=undoing))
-                if addition.own_file is not None:
+                if addition.own_store is not None:
                     await volume.remove(should_erase=is_own_file_new)
         raise
 

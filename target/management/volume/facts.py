@@ -47,6 +47,7 @@ class VolumeFacts(Message, frozen=True):
     has_snapshots: bool
     group_snapshots: tuple[str, ...]
     """The usable snapshots that include other volumes too."""
+    pairing_obstacle: str
 
     @property
     def has_pair(self) -> bool:
@@ -118,6 +119,7 @@ def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
         is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
         has_snapshots=bool(snapshots),
         group_snapshots=tuple(each.name for each in snapshots if array.snapshots.list_records(number=each.number)[1:]),
+        pairing_obstacle=own.pairing_obstacle,
     )
 
 
@@ -204,7 +206,8 @@ def describe_lost_registration(name: str, host: str) -> Loss:
 @handles(VOLUME_LIST)
 async def list_volumes(context: Context, request: Request) -> VolumeListResult:
     """Return the volumes of this array, in the order of their LUNs."""
-    rows = []
+    rows, served = [], context.array.volumes
+    await served.measure_usage()
     for volume in sorted(context.reloader.config.volumes, key=lambda volume: volume.lun):
         if volume.lun in context.array.units:  # a reload may be removing it
             facts = describe_volume(context, open_volume(context, volume.name))
@@ -216,6 +219,7 @@ async def list_volumes(context: Context, request: Request) -> VolumeListResult:
                 is_offline=facts.is_offline,
                 pair_state=facts.pair_state,
                 reserved_by=facts.reserved_by,
+                used_bytes=served.get_used_bytes(volume.name),
             )
             rows.append(row)
     return VolumeListResult(context.site, tuple(rows))

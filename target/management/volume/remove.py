@@ -78,7 +78,12 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
             kept_at = tuple(site.facts.serial for site, each in replicas if not each.is_managed)
             await _unpair(change, name, replicas, Removal(kept_at, request.erase, dead_hosts))
     stores = (
-        RemovedStore(site.facts.name, each.location, request.erase, None if each.is_managed else site.facts.source)
+        RemovedStore(
+            site.facts.name,
+            each.location,
+            request.erase or each.location == "memory",
+            None if each.is_managed else site.facts.source,
+        )
         for site, each in replicas
     )
     return VolumeRemoveResult(name, tuple(stores), change.absent_site if is_replicated else None)
@@ -130,7 +135,8 @@ async def _plan_removal(site: InspectedSite, volume: VolumeFacts, name: str, *, 
         problem = f"{where}: an access rule in {site.facts.source} lists LUN {volume.settings.lun}"
         raise UserError(problem, fix="delete it from the rule first")
     losses += await site.site.run(check_removal, _RemovalRequest(name, should_erase))
-    return Plan((f"remove {where}, and {'erase' if should_erase else 'keep'} {volume.location}",), losses)
+    action = "erase" if should_erase else "free its" if volume.location == "memory" else "keep"
+    return Plan((f"remove {where}, and {action} {volume.location}",), losses)
 
 
 @step("volume.check-removal", is_read_only=True)
@@ -141,6 +147,8 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
     if request.erase:
         await _check_erasable(context, volume)
     losses = list(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
+    if volume.require().memory and context.array.volumes.get_used_bytes(volume.name):
+        losses.append(Loss(LossKind.DATA, f"volume {volume.name} loses its data, which is only in memory"))
     if _find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
         text = f"volume {volume.name} loses any writes that {context.site} has acknowledged alone"
         losses.append(Loss(LossKind.DATA, text))

@@ -173,7 +173,7 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
         return volumes[pairs[name].volume], pairs[name]
     if name in volumes:
         raise UserError(f"volume {name} is not replicated, so it has no second copy to rebuild from")
-    raise UserError(f"{config.site_name} has no volume {name[:40]!r}", fix="see pairvol volume list")
+    raise UserError(f"{config.site_name} has no volume {name[:80]!r}", fix="see pairvol volume list")
 
 
 def _find_control(context: Context, pair: str) -> PairControl | None:

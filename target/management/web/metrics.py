@@ -151,17 +151,22 @@ class _Collector(Collector):
     def _collect_volumes(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
         labels = ["lun", "volume"]
         size = GaugeMetricFamily("pairvol_volume_size_bytes", "Size of the volume.", labels=labels)
+        used = GaugeMetricFamily(
+            "pairvol_volume_used_bytes", "Space that the volume occupies; absent if unknown.", labels=labels
+        )
         reserved = GaugeMetricFamily("pairvol_volume_reserved", "1 if a host holds a reservation.", labels=labels)
         offline = GaugeMetricFamily("pairvol_volume_offline", "1 if the volume is offline.", labels=labels)
         io_stats = [(key, CounterMetricFamily(name, text, labels=labels)) for name, key, text in _IO_COUNTERS]
         for unit in units:
             values = [str(unit["lun"]), unit["volume"]]
             size.add_metric(values, unit["size_bytes"])
+            if unit["used_bytes"] is not None:
+                used.add_metric(values, unit["used_bytes"])
             reserved.add_metric(values, bool(unit["reserved"]))
             offline.add_metric(values, self._units[unit["lun"]].offline is not None)
             for key, family in io_stats:
                 family.add_metric(values, unit[key])
-        yield from (size, reserved, offline, *(family for _, family in io_stats))
+        yield from (size, used, reserved, offline, *(family for _, family in io_stats))
 
     def _collect_commands(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
         durations = HistogramMetricFamily(

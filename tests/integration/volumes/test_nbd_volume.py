@@ -15,6 +15,8 @@ from target.replication.data_path.holes import find_holes
 from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
+from tests.support.management import manage
+from tests.support.pair_of_arrays import PairOfArrays
 
 X, Y = b"x" * 4096, b"y" * 4096
 
@@ -156,3 +158,18 @@ async def test_missing_read_only_or_shrunken_export_is_rejected(
     await wait_until(lambda: "fewer than the 67108864 of the volume" in caplog.text, what="the reason")
     assert volume.is_stalled
     await volume.close()
+
+
+async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tmp_path: Path) -> None:
+    server.file.write_bytes(X.ljust(1 << 20, b"\0"))
+    await server.start("nbdkit", "file", server.file)
+    async with PairOfArrays(tmp_path, []) as arrays:
+        a, b, options = arrays.a, arrays.b, {"nbd": server.uri}
+        await wait_until(lambda: "is up" in a.log and "is up" in b.log, what="the link")
+        assert (await manage(a.state, "volume add", name="local", options=options))["size"] == "1MiB"
+        assert (await a.read(0, 0, 8)).data_in == X
+        assert (await manage(a.state, "volume list"))["volumes"][0]["used_bytes"] is None
+        await manage(a.state, "volume remove", name="local", force=True)
+        added = await manage(a.state, "volume add", name="db", mode="replicated", options=options)
+        assert (added["state"], added["sites"][0]["file"]) == ("PAIR", server.uri)
+        assert (b.state / "db.img").read_bytes() == server.file.read_bytes() == X.ljust(1 << 20, b"\0")

@@ -28,6 +28,7 @@ from target.ceph.record import Member
 from target.volumes.network_volume import DoneCallback
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of
+from tests.support.management import manage
 from tests.support.pair_of_arrays import PairOfArrays
 from tests.system.ceph.gateways import Gateways
 from tests.system.ceph.small_ceph import OSDS
@@ -259,3 +260,14 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
         assert "belongs to a pair at array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
     finally:
         await arrays.stop()
+
+
+@pytest.mark.parametrize("mode", ["local", "replicated"])
+async def test_volume_add_takes_the_size_of_the_image(mode: str, gateways: Gateways, tmp_path: Path) -> None:
+    async with PairOfArrays(tmp_path, []) as arrays:
+        await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
+        options = {"rbd": gateways.image, "ceph_conf": str(gateways.ceph.conf)}
+        added = await manage(arrays.a.state, "volume add", name="db", mode=mode, options=options)
+        assert (added["size"], added["warning"]) == ("64MiB", "")
+        assert (await arrays.a.write(0, 0, X)).status == 0
+        assert (await asyncio.to_thread(gateways.content)).rstrip(b"\0") == X

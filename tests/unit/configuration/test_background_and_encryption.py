@@ -62,5 +62,5 @@ def test_encrypted_option_takes_no_value() -> None:
 
 
 def test_paired_volume_cannot_be_encrypted() -> None:
-    with pytest.raises(UserError, match="'data' is encrypted, which a paired volume cannot be"):
+    with pytest.raises(UserError, match="'data' is encrypted, and its key exists at only one site"):
         parse_config(FILE + PAIR, "a.toml")

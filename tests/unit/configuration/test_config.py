@@ -19,7 +19,7 @@ from target.configuration.options import list_settings, parse_volume_option
 from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.schema import parse_address
-from target.configuration.volumes import VolumeConfig
+from target.configuration.volumes import VolumeConfig, list_add_options
 
 GOOD = """
 [array]
@@ -172,7 +172,7 @@ WRONG = [
      " (5 to 12 digits, and different from array.serial)"),
     ('name = "quorum"\n', "", "f.toml: volumes[0].name is missing"),
     ('name = "quorum"\n', 'name = "a/b"\n',
-     "f.toml: volumes[0].name: 'a/b' is not a name (1 to 31 letters, digits, '_', '-', '.')"),
+     "f.toml: volumes[0].name: 'a/b' is not a name (1 to 63 letters, digits, '_', '-', '.')"),
     ("lun = 0", "lun = true", "f.toml: volumes[0].lun = True must be a whole number"),
     ("lun = 0", "lun = -1", "f.toml: volumes[0].lun = -1 must be 0 to 16383"),
     ("lun = 0", "lun = 16384", "f.toml: volumes[0].lun = 16384 must be 0 to 16383"),
@@ -182,8 +182,10 @@ WRONG = [
     ('name = "scratch"', 'name = "quorum"', "f.toml: volumes[2].name = 'quorum' is used twice"),
     ('file = "/srv/data.img"', 'file = "quorum.img"', "f.toml: volumes[1].file = 'quorum.img' is used twice"),
     ('size = "16MiB"', 'size = "16 MB"',
-     "f.toml: volumes[0].size: '16 MB' is not a size"
-     " (a number and one of B, KiB, MiB, GiB, TiB, PiB, or K, M, G, T, P)"),
+     "f.toml: volumes[0].size: '16 MB' is not a size, because MB may be decimal or binary;"
+     " write 16MiB, or the number of bytes"),
+    ('size = "16MiB"', 'size = "/dev/sdb"',
+     "f.toml: volumes[0].size: '/dev/sdb' is not a size; to name the backing store, use file=/dev/sdb"),
     ('size = "16MiB"', 'size = "0"', "f.toml: volumes[0].size: 0 is out of range (more than 0, at most 1024 PiB)"),
     ('size = "16MiB"', 'size = "513"', "f.toml: volumes[0].size: 513 bytes are not a whole number of 512-byte blocks"),
     ('size = "1GiB"', "", "f.toml: volumes[2].size is missing; it is required unless file, rbd or nbd is set"),
@@ -202,16 +204,19 @@ WRONG = [
      "f.toml: volumes[0].physical: a physical block of 1000 bytes is not possible (a power of two from 512 to 1048576)"
     ),
     ("quorum = true", "removable = true",
-     "f.toml: pairs[0].volume = 'quorum' is removable, which a paired volume cannot be"),
+     "f.toml: pairs[0].volume = 'quorum' is removable, and a medium cannot be ejected at only one site;"
+     " remove that setting from the volume, or remove the pair"),
     ("quorum = true", "write_protected = true",
-     "f.toml: pairs[0].volume = 'quorum' is write protected, which a paired volume cannot be"),
+     "f.toml: pairs[0].volume = 'quorum' is write-protected, and the peer must be able to write to a replica;"
+     " remove that setting from the volume, or remove the pair"),
     ('name = "data0"', 'name = "quorum0"', "f.toml: pairs[1].name = 'quorum0' is used twice"),
     ('group = "qgrp"', 'group = ""',
-     "f.toml: pairs[0].group: '' is not a name (1 to 31 letters, digits, '_', '-', '.')"),
+     "f.toml: pairs[0].group: '' is not a name (1 to 63 letters, digits, '_', '-', '.')"),
     ('volume = "data-70"', 'volume = "other"', "f.toml: pairs[1].volume = 'other' is not one of the volumes"),
     ('volume = "data-70"', 'volume = "quorum"', "f.toml: pairs[1].volume = 'quorum' is in two pairs"),
     ('volume = "data-70"', 'volume = "scratch"',
-     "f.toml: pairs[1].volume = 'scratch' is in memory: a paired volume needs a file"),
+     "f.toml: pairs[1].volume = 'scratch' is in memory, and a replica must outlive a restart;"
+     " remove that setting from the volume, or remove the pair"),
     ('fence = "data"', 'fence = "always"', "f.toml: pairs[0].fence = 'always' must be never, data or status"),
     ('fence = "data"', "fence = 2", "f.toml: pairs[0].fence = 2 must be text"),
     ("mqtt://127.0.0.1:1883", "http://127.0.0.1:1883",
@@ -267,13 +272,14 @@ def test_arbitrary_text_gives_a_user_error_that_names_the_file(text: str) -> Non
 
 @pytest.mark.parametrize(
     ("text", "size"),
-    [("512", 512), ("1B", 1), ("4 KiB", 4096), (" 256MiB ", 256 << 20), ("2GiB", 2 << 30), ("1T", 1 << 40)],
-)
+    [("512", 512), ("1B", 1), ("4 KiB", 4096), (" 256MiB ", 256 << 20), ("2GiB", 2 << 30), ("1T", 1 << 40),
+     ("1.5T", 3 << 39), ("1Gi", 1 << 30), ("1mib", 1 << 20), ("0.5K", 512), ("1.1G", 288_359 * 4096)],
+)  # fmt: skip
 def test_valid_size_is_parsed(text: str, size: int) -> None:
     assert parse_size(text, "here") == size
 
 
-@pytest.mark.parametrize("text", ["", "MiB", "-1", "1.5GiB", "1mib", "1MB", "0x10", "٣", "9" * 400, "2048PiB", "0MiB"])
+@pytest.mark.parametrize("text", ["", "MiB", "-1", "1.5", "1.G", "1MB", "0x10", "٣", "9" * 400, "2048PiB", "0MiB"])
 def test_invalid_size_is_rejected(text: str) -> None:
     with pytest.raises(UserError, match=r"^here: ") as error:
         parse_size(text, "here")
@@ -348,7 +354,9 @@ def test_invalid_volume_option_is_rejected(option: str) -> None:
         ("1MiB,thin,full", "a volume is thin or full, not both"),
         ("block=512", "the size is missing; give it first (such as 1GiB), or name an existing file=PATH"),
         ("1MiB,memory,file=a.img", "a volume is in memory or in a file, not both"),
-        ("1MiB,physical=x", "'x' is not a size (a number and one of B, KiB, MiB, GiB, TiB, PiB, or K, M, G, T, P)"),
+        ("1MiB,physical=x", "'x' is not a size; give a number and a unit, such as 512M, 1Gi or 1.5TiB"),
+        ("disk.img,full", "'disk.img' is not a size; to name the backing store, use file=disk.img"),
+        ("nbd://host/a", "'nbd://host/a' is not a size; to name the backing store, use nbd=nbd://host/a"),
         ("1MiB,physical=1536", "a physical block of 1536 bytes is not possible (a power of two from 512 to 1048576)"),
         ("1MiB,physical=256", "a physical block of 256 bytes is not possible (a power of two from 512 to 1048576)"),
         ("4MiB,physical=2MiB",
@@ -361,6 +369,11 @@ def test_invalid_volume_option_gives_the_exact_error(option: str, line: str) -> 
     with pytest.raises(UserError) as error:
         parse_volume_option(option, 0)
     assert str(error.value) == f"--volume {option}: {line}"
+
+
+def test_volume_add_offers_every_setting() -> None:
+    settings = list_settings(VolumeConfig).keys() - {"name", "size", "provisioning"}  # NAME, SIZE and --full
+    assert list_add_options().keys() == {f"--{name}" for name in settings}
 
 
 def test_help_mentions_every_setting() -> None:

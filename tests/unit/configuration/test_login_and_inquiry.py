@@ -62,7 +62,7 @@ def test_invalid_option_is_rejected_with_the_valid_choices(arguments: str, messa
     [
         (CONFIG.replace("CRC32C", "MD5"), "f: login.HeaderDigest = 'MD5' must be CRC32C or None"),
         (CONFIG.replace("ACME", ""), r"f: volumes\[0\].vendor = '' must be 1 to 8"),
-        (CONFIG + PAIR, r"f: pairs\[0\].volume = 'v' sets vendor, .* remove vendor"),
+        (CONFIG + PAIR, r"f: pairs\[0\].volume = 'v' sets vendor, .* remove that setting"),
     ],
 )
 def test_invalid_file_is_rejected(text: str, message: str) -> None:

@@ -8,7 +8,8 @@ from msgspec import Meta, field
 
 from storage_model.errors import UserError
 from target.configuration.options import list_settings
-from target.configuration.schema import RELOADABLE, SIZE, Origin, Table, list_fixed_changes, read_table, write_table
+from target.configuration.schema import RELOADABLE, Origin, Table, list_fixed_changes, read_table, write_table
+from target.configuration.volumes import SIZE
 
 
 class CacheConfig(Table, frozen=True, kw_only=True):

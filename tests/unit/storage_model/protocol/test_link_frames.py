@@ -22,7 +22,7 @@ from storage_model.protocol.link_frames import (
     decode_parts,
     encode_parts,
 )
-from target.configuration.volumes import MAX_VOLUMES
+from target.configuration.volumes import MAX_NAME_LENGTH, MAX_VOLUMES
 from target.scsi.unit.logical_unit import MAXIMUM_TRANSFER_BYTES
 from tests.support.campaigns import examples
 
@@ -248,8 +248,10 @@ def test_hello_round_trips(pairs: list[AdvertisedPair], versions: list[int]) -> 
 
 
 def test_hello_with_the_maximum_number_of_pairs_fits_the_limit() -> None:
-    one = AdvertisedPair("n" * 31, MAX_VOLUMES, MAX_PAIRED_BYTES, 4096, False, "g" * 31, FenceLevel.STATUS, "m" * 32)
-    assert len(Hello("30095", "30096", (one,) * MAX_VOLUMES).to_frame().payload) < MAX_HELLO_LENGTH
+    name, options = "n" * MAX_NAME_LENGTH, (FenceLevel.STATUS, "m" * 32, True, True, False, 1 << 20)
+    one = AdvertisedPair(name, 65535, MAX_PAIRED_BYTES, 4096, False, name, *options)
+    hello = Hello("30095", "30096", (one,) * MAX_VOLUMES, created_pairs=(name,) * MAX_VOLUMES)
+    assert len(hello.to_frame().payload) < MAX_HELLO_LENGTH
 
 
 _GOOD_HELLO = Hello("1", "2", (AdvertisedPair("n", 1, 2, 3, True, "", FenceLevel.DATA, "m"),), identity="3")

@@ -23,6 +23,7 @@ from storage_model.protocol.pair_cdb import (
     encode_report_status,
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
+from target.configuration.volumes import MAX_NAME_LENGTH
 
 HOST = ITNexus("iqn.2026-11.org.pairvol:host-a", bytes.fromhex("00023d0000aa"), 1)
 
@@ -376,7 +377,8 @@ def test_status_round_trips(status: PairStatus) -> None:
 
 def test_longest_names_of_a_configuration_fit() -> None:
     owner = replace(HOST, initiator_name="iqn." + "x" * 219)
-    status = replace(STATUS, owner=owner, pair_name="p" * 31, group_name="g" * 31, volume_name="v" * 31)
+    name = "n" * MAX_NAME_LENGTH
+    status = replace(STATUS, owner=owner, pair_name=name, group_name=name, volume_name=name, site=name, peer_site=name)
     data = status.encode()
     assert len(data) < 4096  # the shim's allocation length
     assert PairStatus.decode(data) == status

@@ -1,0 +1,105 @@
+"""The kinds of backing store, the sizes and the names that ``volume add`` accepts, and the space that volumes use."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.protocol.management import JsonObject
+from target.configuration.volumes import MAX_NAME_LENGTH
+from tests.support.management import manage
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+
+DATA = b"d" * BLOCK
+INQUIRY = bytes((0x12, 0, 0, 0, 96, 0))
+MIB = 1 << 20
+
+
+@pytest.fixture
+async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+    async with PairOfArrays(tmp_path, []) as arrays:
+        await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
+        yield arrays
+
+
+async def add(array: ArrayUnderTest, name: str, size: str | None = None, **arguments: Any) -> JsonObject:
+    return await manage(array.state, "volume add", name=name, size=size, **arguments)
+
+
+async def list_usage(array: ArrayUnderTest) -> dict[str, int | None]:
+    return {each["name"]: each["used_bytes"] for each in (await manage(array.state, "volume list"))["volumes"]}
+
+
+@pytest.mark.slow
+async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOfArrays, tmp_path: Path) -> None:
+    a, image = arrays.a, tmp_path / "install.iso"
+    image.write_bytes(DATA.ljust(MIB, b"x"))
+    cdrom = {"write_protected": True, "removable": True, "vendor": "ACME", "product": "INSTALL", "revision": "7"}
+    assert (await add(a, "cd", file=str(image), options=cdrom))["size"] == "1MiB"
+    await add(a, "secret", "1.5Mi", options={"encrypted": True})
+    assert (await add(a, "scratch", "1G", options={"memory": True, "physical": "4K"}))["physical"] == 4096
+    await add(a, "thick", "2M", full=True)
+    await a.stop()
+    await a.start()
+
+    inquiry = await a.execute(0, INQUIRY, data_in_length=96)
+    assert inquiry.data_in[1] & 0x80 and inquiry.data_in[8:36] == b"ACME    INSTALL         7   "
+    assert (await a.read(0, 0)).data_in == DATA and (await a.write(0, 0, DATA)).status != 0
+    before = await list_usage(a)
+    assert (before["cd"], before["scratch"], before["thick"]) == (MIB, 0, 2 * MIB)
+    for lun in (1, 2):
+        assert (await a.write(lun, 0, DATA)).status == 0 and (await a.read(lun, 0)).data_in == DATA
+    assert DATA not in (a.state / "secret.img").read_bytes() and not (a.state / "scratch.img").exists()
+    usage = await list_usage(a)
+    assert all((before[name] or 0) < (usage[name] or 0) < MIB for name in ("secret", "scratch")), usage
+
+    assert not (await add(a, "secret", options={"encrypted": True}))["is_changed"]
+    with pytest.raises(UserError, match=r"volume thick exists at .* without --encrypted"):
+        await add(a, "thick", options={"encrypted": True})
+    with pytest.raises(UserError, match=r"volume secret at .* cannot be replicated: it is encrypted"):
+        await manage(a.state, "volume set", name="secret", mode="replicated")
+    with pytest.raises(UserError, match="volume scratch loses its data"):
+        await manage(a.state, "volume remove", name="scratch")
+    await manage(a.state, "volume remove", name="secret", erase=True, force=True)
+    assert not list(a.state.glob("secret.img*")), "the key is erased too"
+
+
+@pytest.mark.slow
+async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays: PairOfArrays, tmp_path: Path) -> None:
+    a, b, image = arrays.a, arrays.b, tmp_path / "old.img"
+    uuid = "0f8fad5b-d9cb-469f-a165-70867728950e"
+    name, group, snapshot = (f"{kind}-{uuid}".ljust(MAX_NAME_LENGTH, "x") for kind in ("pvc", "group", "snapshot"))
+    image.write_bytes(DATA.ljust(3 * MIB, b"\0"))
+    added = await add(a, name, file=str(image), mode="replicated", group=group, options={"physical": "4096"})
+    assert (added["size"], added["state"], added["physical"]) == ("3MiB", "PAIR", 4096)
+    await manage(a.state, "snapshot create", name=group, snapshot=snapshot)
+    await b.stop()
+    await b.start()
+    assert (b.state / f"{name}.img").read_bytes()[:BLOCK] == DATA
+    assert ((status := await b.status(0)).pair_name, status.group_name) == (name, group)
+    assert snapshot in str(await manage(a.state, "snapshot list"))
+
+    refusals: list[tuple[str | None, JsonObject, str]] = [
+        (None, {}, "the size of volume new is missing; give it after the name"),
+        (None, {"options": {"memory": True}}, "--memory requires SIZE"),
+        (None, {"file": str(tmp_path / "missing.img")}, "no such file; to create it, give the volume a size"),
+        ("/dev/sdb", {}, "to name the backing store, use --file /dev/sdb"),
+        ("1M", {"file": str(image), "options": {"memory": True}}, "--file and --memory are different backing stores"),
+        ("1M", {"options": {"nbd": "nbd://host/a"}}, "omit the size"),
+        ("1M", {"options": {"write_protected": True}}, "--write-protected requires --file"),
+        ("1M", {"options": {"vendor": "much too long"}}, "--vendor = 'much too long' must be 1 to 8"),
+        ("1M", {"options": {"pending": "create"}}, "has no option 'pending'"),
+        *(
+            ("1M", {"mode": "stretched", "options": options}, "volume new cannot be replicated: .*; omit that option")
+            for options in ({"memory": True}, {"encrypted": True}, {"removable": True}, {"product": "X"})
+        ),
+    ]
+    for size, arguments, message in refusals:
+        with pytest.raises(UserError, match=message):
+            await add(a, "new", size, **arguments)
+    with pytest.raises(UserError, match="is not a name"):
+        await add(a, name + "x", "1M")
+    assert list(await list_usage(a)) == list(await list_usage(b)) == [name]
