@@ -32,7 +32,7 @@ class WebUi:
     async def serving(self) -> AsyncIterator[None]:
         """Listen on a free loopback port, and set :attr:`url`."""
         app = web.Application()
-        app.add_routes([web.get("/", self._forward), web.get("/status.json", self._forward)])
+        app.add_routes([web.get(path, self._forward) for path in ("/", "/status.json", "/load.json")])
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         try:
@@ -45,7 +45,7 @@ class WebUi:
     async def _forward(self, request: web.Request) -> web.Response:
         with suppress(TimeoutError):
             async with asyncio.timeout(_REQUEST_TIMEOUT_SECONDS):
-                while (response := await self._fetch(request.path)) is None:  # noqa: ASYNC110 - no event
+                while (response := await self._fetch(request.path_qs)) is None:  # noqa: ASYNC110 - no event
                     await asyncio.sleep(_RETRY_INTERVAL)
                 if request.path == "/":
                     self.opened.set()

@@ -82,12 +82,17 @@ def build_array_report(
     )
 
 
+def enable_statistics(unit: LogicalUnit) -> IoStatistics:
+    """Return the I/O counters of an LU. They start at the first call, so that an unobserved array does not count."""
+    if unit.io_stats is None:
+        unit.io_stats = IoStatistics(time.monotonic)
+    return unit.io_stats
+
+
 def _build_unit_report(
     unit: LogicalUnit, name: str, location: str, faults: FaultInjector, get_used_bytes: Callable[[str], int | None]
 ) -> UnitReport:
-    if unit.io_stats is None:
-        unit.io_stats = IoStatistics(time.monotonic)
-    statistics, reservation = unit.io_stats, unit.reservation
+    statistics, reservation = enable_statistics(unit), unit.reservation
     reserved = str(reservation.persistent) if reservation.persistent.is_in_use else ""
     if reservation.holder is not None:
         reserved = f"RESERVE by {reservation.holder.initiator_name}"

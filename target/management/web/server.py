@@ -1,4 +1,4 @@
-"""The array's read-only web server: ``/``, ``/status.json``, and ``/metrics`` for Prometheus. [IO]"""
+"""The array's read-only web server: ``/``, ``/status.json``, ``/load.json``, and ``/metrics`` for Prometheus. [IO]"""
 
 import asyncio
 import base64
@@ -18,8 +18,12 @@ from storage_model.options.address import Address, split_address
 from storage_model.options.secret import Secret
 from storage_model.process.tcp import listen_http
 from target.array.array import Array
+from target.array.report import enable_statistics
+from target.management.web import load_history
 from target.management.web.metrics import render_metrics
 from target.management.web.status import build_status
+from target.runtime.background_tasks import BackgroundTasks
+from target.scsi.unit.io_statistics import IoStatistics
 
 log = logging.getLogger("pairvol.web")
 
@@ -63,15 +67,18 @@ class WebServer:
         self._client: aiohttp.ClientSession | None = None
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
+        self._load = load_history.LoadHistory(time.monotonic())
+        self._tasks = BackgroundTasks("web UI")
 
     async def start(self, address: Address) -> str:
         """Start listening and return the URL of the web UI. Raises UserError."""
-        build_status(self._array)  # the first report turns on I/O statistics
+        self._list_statistics()  # turns them on
         app = web.Application(middlewares=[self._authenticate])
         app.add_routes(
             [
                 web.get("/", self._get_page),
                 web.get("/status.json", self._get_status),
+                web.get("/load.json", self._get_load),
                 web.get("/metrics", self._get_metrics),
             ]
         )
@@ -85,13 +92,25 @@ class WebServer:
             raise UserError(f"web UI at {address} (http.listen, --http): cannot listen: {error.strerror}") from None
         host, port = self._listener.sockets[0].getsockname()[:2]
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
+        self._tasks.add(asyncio.create_task(self._sample_load_forever()))
         return f"http://{Address(host, port)}/"
+
+    def _list_statistics(self) -> dict[str, IoStatistics]:
+        return {name: enable_statistics(volume.unit) for name, volume in self._array.volumes.items()}
+
+    async def _sample_load_forever(self) -> None:
+        while True:
+            await asyncio.sleep(load_history.SAMPLE_SECONDS)
+            peer = self._array.peer
+            traffic = None if peer is None else peer.link.traffic
+            self._load.sample(time.monotonic(), time.time(), self._list_statistics(), traffic)
 
     @property
     def _token(self) -> Secret | None:
         return self._array.secrets.web_token
 
     async def stop(self) -> None:
+        await self._tasks.stop()
         if self._listener is not None:
             self._listener.close()
         if self._runner is not None:
@@ -144,6 +163,10 @@ class WebServer:
             body=render_metrics(build_status(self._array), self._array.units),
             content_type="text/plain",
         )
+
+    async def _get_load(self, request: web.Request) -> web.Response:
+        """Serve the last hour's load of the link, and of the volume in the query parameter ``volume``, or of all."""
+        return web.json_response(self._load.as_json(request.query.get("volume") or None))
 
     async def _get_status(self, request: web.Request) -> web.Response:
         """Serve ``/status.json``: this array's status, the latest events, and the peer's status as ``other``.

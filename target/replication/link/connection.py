@@ -25,6 +25,7 @@ from target.replication.link.protocol import LinkEvent, LinkOpened, LinkProtocol
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.send_window import SendWindow
 from target.replication.link.tls import LinkTls, TlsStream, detach_unless_tls
+from target.replication.link.traffic import LinkTraffic
 from target.runtime.lean_loop import noop
 from target.runtime.loop_handoff import HandoffLoop
 from target.runtime.socket_writing import send_now
@@ -107,6 +108,7 @@ class LinkConnectionOwner(Protocol):
     ciphertext_buffer: memoryview
     scheduler: LinkScheduler
     probe: LinkProbe
+    traffic: LinkTraffic
     connections: "dict[LinkConnection, str]"
     handler_count: int
     handler_bytes: int
@@ -138,6 +140,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self, owner: LinkConnectionOwner, dialed_address: tuple[str, int] = ("", 0), *, is_probe: bool = False
     ) -> None:
         self._owner = owner
+        self._traffic = owner.traffic
         self.dialed_address = dialed_address
         self._is_probe = is_probe
         self._loop = asyncio.get_running_loop()  # cached because each lookup costs a system call
@@ -163,7 +166,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._stalled_requests: dict[int, int] = {}  # writes stalled on the disk: the peer's request ID -> local ID
         self._queued_frames = 0
         self._request_ids = itertools.count()
-        self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float]] = {}
+        # By request ID: the callback, the start of the timeout, and the time at which the request was sent.
+        self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float, float]] = {}
         # (request ID, bytes received) at the last check: of a request at the peer, and of an answer at this array.
         self._request_progress = self._answer_progress = (0, 0)
         self._close_reason = ""
@@ -257,6 +261,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         receive buffer.
         """
         filled, shared = self._payload_buffer, self._owner.receive_buffer
+        self._traffic.received_bytes += nbytes
         if filled is not None:
             self._link.payload_received(count := min(nbytes, len(filled)))
             nbytes -= count
@@ -329,6 +334,8 @@ class LinkConnection(asyncio.BufferedProtocol):
                 if event.type is not _ANSWER:
                     self._dispatch_frame(event)
                 elif waiting := self._in_flight.pop(event.request, None):
+                    self._traffic.answered_requests += 1
+                    self._traffic.answer_seconds += time.monotonic() - waiting[2]
                     waiting[0](event)
             elif isinstance(event, LinkOpened):
                 self.is_established = True
@@ -347,6 +354,8 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def _dispatch_frame(self, frame: Frame) -> None:
         owner, kind = self._owner, frame.type
+        if frame.request and kind not in _PROGRESS_FRAMES:
+            self._traffic.received_requests += 1
         if kind in _WRITE_FRAMES and not self.is_congested:
             self._current_write = frame
             done = owner.write_now(frame)
@@ -403,17 +412,17 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _restart_timeouts(self, first: int) -> None:
         """Restart the timeout of request ``first`` and of all later requests."""
         now, later = time.monotonic(), False
-        for request, (on_reply, sent_at) in self._in_flight.items():
+        for request, (on_reply, timed_from, sent_at) in self._in_flight.items():
             later = later or request == first
             if later:
-                self._in_flight[request] = on_reply, max(sent_at, now)
+                self._in_flight[request] = on_reply, max(timed_from, now), sent_at
 
     def _check_timeouts(self, now: float) -> None:
         progress, before = self._link.answer_progress(), self._answer_progress
         self._answer_progress = progress
         if progress[0] and progress[0] == before[0] and progress[1] > before[1]:
             self._restart_timeouts(next(iter(self._in_flight), 0))  # a long answer on a slow link delays all others
-        if now - min((sent_at for _, sent_at in self._in_flight.values()), default=now) > LINK_REQUEST_TIMEOUT_SECONDS:
+        if now - min((since for _, since, _ in self._in_flight.values()), default=now) > LINK_REQUEST_TIMEOUT_SECONDS:
             self.disconnect(f"a request was not answered for {LINK_REQUEST_TIMEOUT_SECONDS:g} s")
 
     def send_request(
@@ -423,7 +432,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         frame.request = next(self._request_ids) % 0xFFFFFFFF + 1  # 0 marks frames that need no answer
         is_only_request = not self._in_flight
         self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
-        self._in_flight[frame.request] = on_reply, inf if frame.type in _UNTIMED_FRAMES else time.monotonic()
+        now = time.monotonic()
+        self._in_flight[frame.request] = on_reply, inf if frame.type in _UNTIMED_FRAMES else now, now
         if frame.payload:
             self._count_payload(len(frame.payload))
         if at_once or is_only_request or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
@@ -471,6 +481,7 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _take_data(self) -> list[Buffer]:
         """Remove and return the bytes to send. Frames stay queued until TLS has authenticated the peer."""
         data = [] if self._is_securing else self._link.data_to_send(time.monotonic())
+        self._traffic.sent_bytes += sum(map(len, data))
         if self._tls is None:
             return data
         return [records] if (records := self._tls.encrypt(data)) else []
@@ -576,7 +587,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         if self._timer is not None:
             self._timer.cancel()
         waiting, self._in_flight = self._in_flight, {}
-        for on_reply, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
+        for on_reply, _, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
             self._loop.call_soon(on_reply, LinkDown(self.close_reason))
         if not (self.is_established or self._is_probe):
             self._owner.on_handshake_failed(self.close_reason)

@@ -47,6 +47,7 @@ from target.replication.link.interface import LinkDown
 from target.replication.link.probe import LinkProbe
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.tls import LinkTls
+from target.replication.link.traffic import LinkTraffic
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.eager import EagerFuture
@@ -177,6 +178,7 @@ class LinkTransport:
         self._get_generation = get_generation
         self._get_pairs = get_pairs
         self.scheduler = LinkScheduler()
+        self.traffic = LinkTraffic()
         self._connection: LinkConnection | None = None
         self._server: asyncio.Server | None = None
         self._dialer: asyncio.Task[None] | None = None

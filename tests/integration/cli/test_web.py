@@ -53,6 +53,7 @@ async def test_status_and_metrics_are_served_read_only(tmp_path: Path, require_t
         assert (report["link"], report["pairs"], report["other"]) == (None, [], None)
         _, metrics = await get(f"{url}metrics")
         assert 'pairvol_volume_size_bytes{lun="0",volume="disk"} 6.7108864e+07' in metrics
+        assert 'pairvol_volume_used_bytes{lun="0",volume="disk"} 0.0' in metrics
         command = [require_tool("promtool"), "check", "metrics"]
         checked = subprocess.run(command, input=metrics, capture_output=True, text=True, timeout=30)
         assert (checked.returncode, checked.stderr) == (0, "")

@@ -5,8 +5,10 @@ With ``PAIRVOL_SCREENSHOTS=DIR`` in the environment, the tests save a screenshot
 
 import asyncio
 import os
+import re
 import signal
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,10 +18,13 @@ from scripts.harness.arrays import Array
 from scripts.harness.configuration import PairSpec
 from scripts.harness.processes import free_port
 from scripts.harness.sites import SiteArray, TwoSites
+from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from tests.support.browser import Browser, open_browser
+from target.management.web.load_history import SAMPLE_SECONDS
+from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
+from tests.support.pair_of_arrays import write_cdb
 
 PAIRS = (
     PairSpec("db", "64MiB", stretched=True, group="shop"),
@@ -29,6 +34,7 @@ PAIRS = (
 VIEWS = {"wide": (1200, "light"), "narrow": (360, "dark")}
 NARROW_SITUATIONS = "witness-down", "no-service", "copy", "snapshots"
 """Without screenshots, each situation is checked in only one view, because axe-core takes a second."""
+_HEIGHTS = "[...document.querySelectorAll('#volume-plots path.second')].map(path => path.getBBox().y)"
 
 
 @pytest.fixture
@@ -120,6 +126,42 @@ async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Br
 
 
 @pytest.mark.slow
+async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_path: Path, browser: Browser) -> None:
+    sites, address = TwoSites(SiteArray, tmp_path, [PairSpec("db", "64MiB"), PairSpec("idle")]), free_port()
+    name_sites(sites)
+    sites.a.arguments += ["--http", f"127.0.0.1:{address}"]
+    async with sites:
+        await create_pair(sites.a, 0)
+        await create_pair(sites.a, 1)
+        host = await sites.a.connect("iqn.1993-08.org.debian:node1")
+        for number in range(24):
+            while (await host.execute(0, write_cdb(number * 256, 256), b"x" * (128 << 10))).status:  # unit attentions
+                pass
+        await browser.call("Page.navigate", url=f"http://127.0.0.1:{address}/")
+
+        async def sum_up(series: str, key: str) -> float:
+            """Return the integral of one plotted line."""
+            return float(await browser.evaluate(f"load.{series}.{key}.reduce((a, b) => a + b, 0)")) * SAMPLE_SECONDS
+
+        async def is_plotted(written_bytes: int) -> bool:
+            return abs(await sum_up("volume.write", "bytes_per_second") - written_bytes) <= written_bytes / 10
+
+        await browser.until_shown("#volume-plots svg", "primary 3 MiB used", "secondary 3 MiB used", "round trip")
+        await wait_until(partial(is_plotted, 3 << 20), within=DEADLINE_SECONDS, what="the writes")
+        assert await sum_up("link.sent", "bytes_per_second") == pytest.approx(3 << 20, rel=0.1)
+        assert await sum_up("link.sent", "operations_per_second") >= 22
+        assert await sum_up("link.sent", "latency_seconds") > 0 < await sum_up("link.received", "bytes_per_second")
+        heights = await browser.evaluate(_HEIGHTS)
+        assert len(heights) == 3 and all(0 <= y < 99 for y in heights), "each plot has a point above its baseline"
+        await check_page(browser, "load", "good", "IOPS", "Throughput", "Latency", "Replication link")
+        assert not re.search("[PS]-VOL|PSU[ES]|stretched", await browser.evaluate("volumes.innerText"))
+
+        await browser.evaluate("plotted.value = 'idle'; plotted.dispatchEvent(new Event('change'))")
+        await wait_until(partial(is_plotted, 0), within=DEADLINE_SECONDS, what="the plots of the idle volume")
+        host.close()
+
+
+@pytest.mark.slow
 async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path, browser: Browser) -> None:
     address = f"127.0.0.1:{free_port()}"
     options = "--portal=127.0.0.1:0", "--volume=4MiB", f"--http={address}", f"--state-dir={tmp_path / 'state'}"
@@ -129,6 +171,7 @@ async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path,
         await check_page(browser, "single", "good", "HEALTHY", "Serving hosts: 1 of 1 volume", "array starting")
         text = await browser.read_text()
         assert "Witness" not in text and "link is" not in text and "Snapshots" not in text
+        assert "Replication link" not in text
         for verb, arguments in (("create", {}), ("export", {"host": "iqn.2026-11.org.example:backup"})):
             await manage(tmp_path / "state", f"snapshot {verb}", name="volume0", snapshot="nightly", **arguments)
         await check_page(browser, "snapshots", "good", "Snapshots", "nightly", "exported to backup")

@@ -316,7 +316,7 @@ class Waiting:
         self.connection._dispatch_frame(Frame(FrameType.PING, request=request, length_bytes=length_bytes))
 
     def waits_for(self) -> list[float]:
-        return [self.now - since for _, since in self.connection._in_flight.values()]
+        return [self.now - since for _, since, _ in self.connection._in_flight.values()]
 
 
 async def test_receive_progress_resets_the_request_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,60 @@
+"""The rates that the web UI plots, and the limit of their memory."""
+
+import gc
+import tracemalloc
+
+from target.management.web.load_history import MAX_SAMPLES, LoadHistory
+from target.replication.link.traffic import LinkTraffic
+from target.scsi.unit.io_statistics import IoStatistics
+
+
+def new_statistics() -> IoStatistics:
+    return IoStatistics(lambda: 1.0)
+
+
+def test_rates_follow_the_counters_of_each_volume_and_of_the_link() -> None:
+    history, db, log, link = LoadHistory(0.0), new_statistics(), new_statistics(), LinkTraffic(5000, 100, 20, 10, 0.5)
+    db.add(100, 409_600, False, 0.998)
+    log.add(300, 1000, False, 0.994)
+    history.sample(10.0, 1010.0, {"db": db, "log": log}, link)
+    history.sample(20.0, 1020.0, {"db": db, "log": log}, link)
+    db.add(40, 2000, True, 0.5)
+    history.sample(40.0, 1040.0, {"db": db, "log": log}, link)  # late
+
+    plots = history.as_json("db")
+    assert plots["times"] == [1010, 1020, 1040]
+    assert [list(rates.values()) for rates in (*plots["volume"].values(), *plots["link"].values())] == [
+        [[10, 0, 0], [40_960, 0, 0], [0.002, None, None]],
+        [[0, 0, 2], [0, 0, 100], [None, None, 0.5]],
+        [[1, 0, 0], [500, 0, 0], [0.05, None, None]],
+        [[2, 0, 0], [10, 0, 0], [None, None, None]],
+    ]
+    total = history.as_json(None)["volume"]["read"]
+    assert (total["operations_per_second"][0], total["latency_seconds"][0]) == (40, 0.005)
+
+
+def test_reopened_volume_counts_from_zero_and_removed_one_is_forgotten() -> None:
+    history = LoadHistory(0.0)
+    for second, commands in ((1, 50), (2, 7)):
+        (statistics := new_statistics()).add(commands, 512, True, 0.0)
+        history.sample(second, second, {"db": statistics}, None)
+    assert history.as_json("db")["volume"]["write"]["operations_per_second"] == [50, 7]
+    history.sample(3, 3, {}, None)
+    assert history.as_json("db")["volume"]["write"]["operations_per_second"] == [0, 0, 0]
+
+
+def test_memory_is_limited_to_one_hour() -> None:
+    history, volumes = LoadHistory(0.0), {f"v{number}": new_statistics() for number in range(10)}
+    tracemalloc.start()
+    try:
+        for second in range(1, 3 * MAX_SAMPLES + 1):
+            for statistics in volumes.values():
+                statistics.add(second, 512, False, 0.0)
+            history.sample(second, second, volumes, None)
+        gc.collect()  # empties the free lists
+        traced = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/load_history.py")])
+    finally:
+        tracemalloc.stop()
+    assert sum(each.size for each in traced.traces) < len(volumes) * 20_000
+    rates = history.as_json("v0")["volume"]["read"]["operations_per_second"]
+    assert rates == list(range(2 * MAX_SAMPLES + 1, 3 * MAX_SAMPLES + 1))
