@@ -24,7 +24,7 @@ from storage_model.management.volumes import (
     VolumeRemoveResult,
     VolumeResult,
 )
-from storage_model.options.sizes import format_exact_size
+from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from target.cli.array_view import format_table
@@ -32,14 +32,19 @@ from target.cli.client import ClientCommand, array_command, print_plan, print_re
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
 from target.cli.selection import add_json, find_volume
+from target.configuration.schema import Help, Metavar
+from target.configuration.volumes import list_add_options
 
 _REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive"}
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
 an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
 
-example:
-  pairvol volume add db 100G --active-active --group shop"""
+A volume in memory, or one that is encrypted, write-protected or removable, or has INQUIRY strings, is always local.
+
+examples:
+  pairvol volume add db 100G --active-active --group shop
+  pairvol volume add old --file /dev/vg0/old"""
 
 _SET_EPILOG = """\
 --local keeps the volume at this site, and removes the other replica but not its file. It also works if the other site
@@ -84,13 +89,18 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
-    parser.add_argument("size", metavar="SIZE", help="size, such as 100G")
+    parser.add_argument(
+        "size", metavar="SIZE", nargs="?", help="size, such as 100G (default: that of an existing store)"
+    )
     _add_replication_arguments(parser, "NAME")
     parser.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
-    parser.add_argument("--block", type=int, choices=(512, 4096), help="block size in bytes (default: 512)")
     parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
-    parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
-    parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the state directory)")
+    for option, key in list_add_options().items():
+        metavar, text = key.find(Metavar), (key.find(Help) or Help("")).text
+        if metavar is None:
+            parser.add_argument(option, action="store_true", default=None, help=text)
+        else:
+            parser.add_argument(option, metavar=metavar.text, help=text)
     parser.add_argument(
         "--wwid", help="with --file, keep the disk's WWID from another target, as multipath -ll shows it"
     )
@@ -98,8 +108,11 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
-    options = {key: value for key in VolumeAddRequest.__struct_fields__ if (value := getattr(args, key)) is not None}
-    return VolumeAddRequest(**options | ({"file": os.path.abspath(args.file)} if args.file else {}))
+    given = {name: value for name, value in vars(args).items() if value is not None}
+    given |= {name: os.path.abspath(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
+    fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
+    options = {key.name: given[key.name] for key in list_add_options().values() if key.name in given}
+    return VolumeAddRequest(**fields, options=options)
 
 
 def _get_exit_status(result: VolumeResult) -> int:
@@ -149,11 +162,24 @@ def _describe_state(volume: ListedVolume) -> str:
     return "offline" if volume.is_offline else volume.pair_state or "not replicated"
 
 
+def _format_used(volume: ListedVolume) -> str:
+    return "unknown" if volume.used_bytes is None else format_bytes(volume.used_bytes)
+
+
 def _format_list(result: VolumeListResult) -> str:
     if not result.volumes:
         return f"{result.site} has no volumes; add one with pairvol volume add NAME SIZE"
-    rows = [("NAME", "LUN", "SIZE", "MODE", "GROUP", "WWID", "STATE")] + [
-        (each.name, str(each.lun), each.size, each.mode, each.group or "-", each.wwid, _describe_state(each))
+    rows = [("NAME", "LUN", "SIZE", "USED", "MODE", "GROUP", "WWID", "STATE")] + [
+        (
+            each.name,
+            str(each.lun),
+            each.size,
+            _format_used(each),
+            each.mode,
+            each.group or "-",
+            each.wwid,
+            _describe_state(each),
+        )
         for each in result.volumes
     ]
     return "\n".join(format_table(rows))

@@ -17,8 +17,8 @@ from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeAtSite, VolumeResult
 from storage_model.options.sizes import format_exact_size
-from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairRole, PairState
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.configuration.lun_history import first_free

@@ -1,5 +1,7 @@
 """The kinds of backing store, the sizes and the names that ``volume add`` accepts, and the space that volumes use."""
 
+import json
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -10,7 +12,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
 from target.configuration.volumes import MAX_NAME_LENGTH
-from tests.support.management import manage
+from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 
 DATA = b"d" * BLOCK
@@ -40,7 +42,8 @@ async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOf
     cdrom = {"write_protected": True, "removable": True, "vendor": "ACME", "product": "INSTALL", "revision": "7"}
     assert (await add(a, "cd", file=str(image), options=cdrom))["size"] == "1MiB"
     await add(a, "secret", "1.5Mi", options={"encrypted": True})
-    assert (await add(a, "scratch", "1G", options={"memory": True, "physical": "4K"}))["physical"] == 4096
+    added = await local_cli(a.state, "volume", "add", "scratch", "1Gi", "--memory", "--physical=4K", "--json")
+    assert json.loads(added.output)["physical"] == 4096
     await add(a, "thick", "2M", full=True)
     await a.stop()
     await a.start()
@@ -48,6 +51,7 @@ async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOf
     inquiry = await a.execute(0, INQUIRY, data_in_length=96)
     assert inquiry.data_in[1] & 0x80 and inquiry.data_in[8:36] == b"ACME    INSTALL         7   "
     assert (await a.read(0, 0)).data_in == DATA and (await a.write(0, 0, DATA)).status != 0
+    assert re.search(r"\nthick +3 +2MiB +2.0 MiB +local", (await local_cli(a.state, "volume", "list")).output)
     before = await list_usage(a)
     assert (before["cd"], before["scratch"], before["thick"]) == (MIB, 0, 2 * MIB)
     for lun in (1, 2):
@@ -60,7 +64,7 @@ async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOf
     with pytest.raises(UserError, match=r"volume thick exists at .* without --encrypted"):
         await add(a, "thick", options={"encrypted": True})
     with pytest.raises(UserError, match=r"volume secret at .* cannot be replicated: it is encrypted"):
-        await manage(a.state, "volume set", name="secret", mode="replicated")
+        await manage(a.state, "volume set", name="secret", mode="active/passive")
     with pytest.raises(UserError, match="volume scratch loses its data"):
         await manage(a.state, "volume remove", name="scratch")
     await manage(a.state, "volume remove", name="secret", erase=True, force=True)
@@ -73,8 +77,8 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays:
     uuid = "0f8fad5b-d9cb-469f-a165-70867728950e"
     name, group, snapshot = (f"{kind}-{uuid}".ljust(MAX_NAME_LENGTH, "x") for kind in ("pvc", "group", "snapshot"))
     image.write_bytes(DATA.ljust(3 * MIB, b"\0"))
-    added = await add(a, name, file=str(image), mode="replicated", group=group, options={"physical": "4096"})
-    assert (added["size"], added["state"], added["physical"]) == ("3MiB", "PAIR", 4096)
+    added = await add(a, name, file=str(image), mode="active/passive", group=group, options={"physical": "4096"})
+    assert (added["size"], added["state"], added["physical"]) == ("3MiB", "in sync", 4096)
     await manage(a.state, "snapshot create", name=group, snapshot=snapshot)
     await b.stop()
     await b.start()
@@ -93,7 +97,11 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays:
         ("1M", {"options": {"vendor": "much too long"}}, "--vendor = 'much too long' must be 1 to 8"),
         ("1M", {"options": {"pending": "create"}}, "has no option 'pending'"),
         *(
-            ("1M", {"mode": "stretched", "options": options}, "volume new cannot be replicated: .*; omit that option")
+            (
+                "1M",
+                {"mode": "active/active", "options": options},
+                "volume new cannot be replicated: .*; omit that option",
+            )
             for options in ({"memory": True}, {"encrypted": True}, {"removable": True}, {"product": "X"})
         ),
     ]

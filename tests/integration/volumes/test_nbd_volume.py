@@ -170,6 +170,6 @@ async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tm
         assert (await a.read(0, 0, 8)).data_in == X
         assert (await manage(a.state, "volume list"))["volumes"][0]["used_bytes"] is None
         await manage(a.state, "volume remove", name="local", force=True)
-        added = await manage(a.state, "volume add", name="db", mode="replicated", options=options)
-        assert (added["state"], added["sites"][0]["file"]) == ("PAIR", server.uri)
+        added = await manage(a.state, "volume add", name="db", mode="active/passive", options=options)
+        assert (added["state"], added["sites"][0]["file"]) == ("in sync", server.uri)
         assert (b.state / "db.img").read_bytes() == server.file.read_bytes() == X.ljust(1 << 20, b"\0")

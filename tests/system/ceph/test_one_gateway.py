@@ -262,7 +262,7 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
         await arrays.stop()
 
 
-@pytest.mark.parametrize("mode", ["local", "replicated"])
+@pytest.mark.parametrize("mode", ["local", "active/passive"])
 async def test_volume_add_takes_the_size_of_the_image(mode: str, gateways: Gateways, tmp_path: Path) -> None:
     async with PairOfArrays(tmp_path, []) as arrays:
         await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
