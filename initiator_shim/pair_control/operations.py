@@ -144,7 +144,10 @@ async def change_pairs(
         refusal = _predict_refusal(command, unit.status)
         if refusal is not None:
             text = f"{refusal.describe(unit.status.sites)}; {_NONE_CHANGED}"
-            return _report_refusal(report, unit.status.pair_name, refusal, text, unit.status)
+            # Advice for one member would resync only a part of the group.
+            is_group = refusal is Refusal.SUSPENDED_BY_ERROR and len({good_side(each.status) for each in units}) == 1
+            name = group if is_group else unit.status.pair_name
+            return _report_refusal(report, name, refusal, text, unit.status, is_group=is_group)
     if group and _needs_separate_deletes(command, units):
         return await _delete_one_by_one(executor, units, command, timeout, report)
     addressed, *_ = units

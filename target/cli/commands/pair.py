@@ -29,6 +29,7 @@ from initiator_shim.pair_control.operations import (
 from initiator_shim.pair_control.progress import is_copying_or_verifying
 from initiator_shim.pair_control.takeover import TakeoverImpossible, TakeoverResult
 from storage_model.errors import UserError
+from storage_model.health.report import Kind
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
@@ -121,7 +122,10 @@ async def _change(
     plan: Plan,
 ) -> int:
     """Split or resync the pairs, with ``plan`` in addition to the command's own effects."""
-    if args.dry_run and check_change(select_changed(units, command), command, report):
+    if await _is_rebuild(session, units[0].status, args):
+        text = f"any data of {args.name} at {units[0].status.peer_name}, which has lost its state, is overwritten"
+        plan += Plan(losses=(Loss(LossKind.DATA, text),))
+    elif args.dry_run and check_change(select_changed(units, command), command, report):
         return USER_ERROR
     # The array decides even if the status predicts a refusal, because a resync may first accept a rebuilt peer.
     plan += await plan_changes(session, units, command, args)
@@ -129,6 +133,13 @@ async def _change(
         return print_plan(args, plan, is_confirmed=args.force)
     plan.require_confirmation(is_forced=args.force)
     return USER_ERROR if await change_pairs(session, units, command, args.timeout_seconds, report) else OK
+
+
+async def _is_rebuild(session: IscsiSession, status: PairStatus, args: argparse.Namespace) -> bool:
+    """Return True for a resync from this site, while a peer that has lost its state waits to be accepted."""
+    if getattr(args, "source", None) not in (status.site, status.serial) or StatusFlag.LINK_UP in status.flags:
+        return False
+    return any(each.kind is Kind.PEER_LOST_STATE for each in (await fetch_health(session, args)).findings)
 
 
 def _add_split_arguments(parser: argparse.ArgumentParser) -> None:

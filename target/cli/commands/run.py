@@ -156,5 +156,6 @@ COMMANDS = [
         _add_arguments,
         epilog=_EPILOG,
         translate=_mark_command,
+        replaced_options={"--check": "pairvol config check"},
     )
 ]

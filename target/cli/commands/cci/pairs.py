@@ -48,6 +48,14 @@ from target.cli.selection import (
     selected_name,
 )
 
+_CHANGE_EPILOG = """\
+exit status:
+  0    success
+  2    invalid arguments, no such pair, or the array is unreachable
+  221  the array rejected the command (EX_CMDRJE)
+  228  the pair's state does not allow the command (EX_INVSTP)
+  234  with --wait: an error has suspended the pair (EX_EWSUSE)
+"""
 _FORCE_DELETE_HELP = (
     "delete even if the pair has an owner or registered hosts, a host uses only its S-VOL, or only that is complete;"
     " if the peer is unreachable, delete the pair on this array only. Drops the owner and all reservations, so that"
@@ -283,6 +291,7 @@ COMMANDS = [
         _run_change_pair,
         _add_create_arguments,
         selected_name,
+        epilog=_CHANGE_EPILOG,
         dry_run=_dry_run_change,
         sites=SiteRule.CHOSEN,
     ),
@@ -292,6 +301,7 @@ COMMANDS = [
         _run_change_pair,
         _add_split_arguments,
         _check_split,
+        epilog=_CHANGE_EPILOG,
         dry_run=_dry_run_change,
         sites=SiteRule.ANY,
         needs_chosen_site=lambda args: args.force,
@@ -302,6 +312,7 @@ COMMANDS = [
         _run_change_pair,
         _add_resync_arguments,
         _check_resync,
+        epilog=_CHANGE_EPILOG,
         dry_run=_dry_run_change,
         sites=SiteRule.ANY,
         needs_chosen_site=lambda args: args.swap,
