@@ -12,36 +12,35 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused, TargetNotTrusted
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
-from target.cli.arguments import argument_parser, parse_arguments
-from target.cli.commands.serve import load_configuration
+from target.cli.arguments import parse_arguments
+from target.cli.commands.serve import build_configuration
 from target.configuration.credentials import load_access_rules
 from tests.robustness.chap_array import CHAP, chap_array, secret_file
 from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER
 from tests.support.client_tools import run_tool
 from tests.support.shims import shim
 
-ARRAY = ("target", "--portal", "127.0.0.1:0", "--volume", "1MiB")
-SHIM = ("initiator_shim", "--listen", "127.0.0.1:0", "--array", "127.0.0.1:1")
-PAIRCTL = ("target", "-a", "iscsi://127.0.0.1:1", "status")
+ARRAY = ("serve", "--portal", "127.0.0.1:0", "--volume", "1MiB")
+SHIM = ("shim", "--listen", "127.0.0.1:0", "--array", "127.0.0.1:1")
+CLIENT = ("status", "-a", "iscsi://127.0.0.1:1")
 FORMS = [form for secret in (SECRET, TARGET_SECRET) for form in (secret, secret.hex().encode(), b64encode(secret))]
 
 
 async def fails(arguments: Sequence[str]) -> str:
     """Run a command in a subprocess, which must exit with status 2, and return its one error line."""
-    output = await run_tool(sys.executable, "-m", *arguments, status=2)
+    output = await run_tool(sys.executable, "-m", "target", *arguments, status=2)
     assert all(form not in output.encode() for form in FORMS)
     (line,) = output.splitlines()
     return line
 
 
-def read_secrets(program: str, *arguments: str) -> None:
-    """Run only the part of ``program`` that loads its secrets."""
-    if program == "target":
-        load_access_rules(load_configuration(list(arguments))[0].access)
-    elif program == "initiator_shim":
-        parse_arguments(list(arguments))
+def read_secrets(*arguments: str) -> None:
+    """Run only the part of a command that loads its secrets."""
+    args = parse_arguments(arguments)
+    if args.verb == "serve":
+        load_access_rules(build_configuration(args).access)
     else:
-        load_chap_credentials(argument_parser().parse_args(arguments))
+        load_chap_credentials(args)
 
 
 def load_error(arguments: Sequence[str]) -> str:
@@ -60,7 +59,7 @@ def with_chap(command: Sequence[str], secret: str) -> list[str]:
     return [*command, "--chap-user", USER, f"--chap-{key}", value]
 
 
-COMMANDS = pytest.mark.parametrize("command", [ARRAY, SHIM, PAIRCTL], ids=["pairvol serve", "pairvol shim", "pairvol"])
+COMMANDS = pytest.mark.parametrize("command", [ARRAY, SHIM, CLIENT], ids=["serve", "shim", "status"])
 
 
 @COMMANDS
@@ -107,7 +106,7 @@ def test_secret_in_the_configuration_file_is_rejected_and_not_echoed(tmp_path: P
     file.write_text(
         f'[array]\n[[volumes]]\nname="a"\nsize="1MiB"\n[[access]]\nchap_user="{USER}"\nchap_secret="{SECRET.decode()}"\n'
     )
-    line = load_error(["target", "--config", str(file)])
+    line = load_error(["serve", "--config", str(file)])
     assert "chap_secret" in line
 
 

@@ -19,7 +19,7 @@ from tests.support.shims import PLAIN_TARGET, plain_array
 
 PIPE_BYTES = 4096
 """The minimum pipe size, which holds about 20 log lines."""
-SIDES = ("target", "initiator_shim")
+SIDES = ("serve", "shim")
 
 
 class Unread:
@@ -27,7 +27,7 @@ class Unread:
 
     def __init__(self, arguments: list[str]) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", *arguments],
+            [sys.executable, "-m", "target", *arguments],
             cwd=ROOT,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -51,8 +51,8 @@ async def unread(side: str, directory: Path) -> AsyncIterator[tuple[Unread, int]
     """Yield the running program and its port. A separate array is started for the shim to connect to."""
     async with plain_array(directory) as array:
         arguments = {
-            "target": ["--portal", "127.0.0.1:0", "--volume", "1MiB", "--iqn", PLAIN_TARGET],
-            "initiator_shim": ["--listen", "127.0.0.1:0", "--array", f"127.0.0.1:{array}"],
+            "serve": ["--portal", "127.0.0.1:0", "--volume", "1MiB", "--iqn", PLAIN_TARGET],
+            "shim": ["--listen", "127.0.0.1:0", "--array", f"127.0.0.1:{array}"],
         }
         program = Unread([side, *arguments[side]])
         try:

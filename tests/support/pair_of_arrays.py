@@ -124,6 +124,12 @@ class PairOfArrays(TwoSites[ArrayUnderTest]):
     ) -> None:
         super().__init__(ArrayUnderTest, directory, pairs, root, witnesses)
 
+    def name_sites(self) -> None:
+        """Call site A berlin and site B paris, from the next start or reload on."""
+        for array, site, peer in ((self.a, "berlin", "paris"), (self.b, "paris", "berlin")):
+            text = array.config.read_text().replace("[array]\n", f'[array]\nsite = "{site}"\n')
+            array.config.write_text(text.replace("[remote_copy]\n", f'[remote_copy]\npeer_site = "{peer}"\n'))
+
     async def cut(self) -> None:
         """Cut the link and wait until both arrays report it down."""
         self.cable.cut(CutMode.RESET)

@@ -56,7 +56,7 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
         before = signal.signal(signal.SIGALRM, on_timeout)
         signal.setitimer(signal.ITIMER_REAL, 5)
         try:
-            status = main(list(arguments))
+            status = main(["serve", *arguments])
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, before)
@@ -117,18 +117,21 @@ async def test_volume_in_a_sparse_file_keeps_its_data(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("module", "flags"),
+    ("command", "flags"),
     [
-        ("target", "--config --portal --volume --iqn --state-dir --broker --log-level"),
-        ("initiator_shim", "--listen --array --deadline --broker --name --quiet"),
+        ("serve", "--config --portal --volume --iqn --state-dir --broker --log-level"),
+        ("shim", "--listen --array --deadline --broker --name --quiet"),
+        ("status", "--array --timeout-seconds --watch --verbose --json"),
+        ("pair", "split resync swap takeover throttle wait"),
+        ("cci", "paircreate pairsplit pairresync pairdisplay pairvolchk paircurchk pairevtwait horctakeover"),
         (
-            "target",
-            "--array --timeout-seconds status create split resync delete wait display takeover volchk evtwait watch",
+            "",
+            "serve shim run init join health status events volume host snapshot pair site witness config fault job cci",
         ),
     ],
 )
-def test_help_mentions_every_flag(module: str, flags: str) -> None:
-    result = run("--help", module=module)
+def test_help_mentions_every_flag(command: str, flags: str) -> None:
+    result = run("--help", command=command.split())
     assert (result.returncode, result.stderr) == (0, "")
     for flag in flags.split():
         assert flag in result.stdout
@@ -472,6 +475,23 @@ async def test_cli_fault_requires_allow_faults(tmp_path: Path) -> None:
         await session.logout()
 
 
+async def test_fault_selects_the_volume_by_name_before_lun(tmp_path: Path) -> None:
+    volumes = "--volume", "1M,name=db", "--volume", "1M,name=log", "--volume", "1M,name=0"
+    async with running_array(tmp_path, *ANY, *volumes, "--allow-faults") as array:
+        session = await array.connect()
+        for lun in range(3):
+            await session.execute(lun, bytes(6))  # a unit attention
+        for name in ("log", "0"):
+            assert (await cli(array, "fault", name, "busy,on=TEST UNIT READY")).returncode == 0
+        assert (await cli(array, "fault", "db", "busy,on=TEST UNIT READY", "--dry-run")).returncode == 0
+        statuses = [(await session.execute(lun, bytes(6))).status for lun in range(3)]
+        assert [status == ScsiStatus.BUSY for status in statuses] == [False, True, True]
+        assert json.loads((await cli(array, "fault", "log", "--json")).stdout)["hits"] == [1]
+        unknown = await cli(array, "fault", "logs", "busy")
+        assert unknown.returncode == 2 and "there is no volume logs: did you mean log?" in unknown.stderr
+        await session.logout()
+
+
 @pytest.mark.slow
 async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> None:
     """The counters include commands on the fast path and on the general path."""
@@ -479,11 +499,11 @@ async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> 
     arguments = [*ANY, "--volume", f"64MiB,file={tmp_path}/a", "--volume", "1GiB"]
     async with running_array(tmp_path, *arguments) as array:
         session = await array.connect()
-        before = json.loads((await cli(array, "array", "--json")).stdout)
+        before = json.loads((await cli(array, "status", "-v", "--json")).stdout)["array"]
         for flags in (0, 8):
             await session.execute(0, encode_block_cdb(OperationCode.WRITE_10, 0, 8, flags), bytes(4096))
             await session.execute(0, encode_block_cdb(OperationCode.READ_10, 0, 8, flags), b"", 4096)
-        after = json.loads((await cli(array, "array", "--json")).stdout)
+        after = json.loads((await cli(array, "status", "-v", "--json")).stdout)["array"]
         counts = [[unit[key] for key in ("reads", "read_bytes", "writes", "written_bytes")] for unit in after["units"]]
         assert counts == [[2, 8192, 2, 8192], [0, 0, 0, 0]]
         assert (
@@ -493,7 +513,7 @@ async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> 
         await session.logout()
     async with running_array(tmp_path, *arguments, "--access", f"{operator},lun=1,admin", "--access", "lun=0") as array:
         session = await array.connect()
-        seen = json.loads((await cli(array, "array", "--json")).stdout)
+        seen = json.loads((await cli(array, "status", "-v", "--json")).stdout)["array"]
         assert [unit["lun"] for unit in seen["units"]] == [1]
         assert [each["initiator"] for each in seen["sessions"]] == ["iqn.2026-11.org.pairvol:admin"]
         await session.logout()
@@ -501,4 +521,4 @@ async def test_array_report_counts_io_and_respects_lun_masks(tmp_path: Path) -> 
 
 async def cli(array: ArrayProcess, *arguments: str) -> "subprocess.CompletedProcess[str]":
     host, port = array.address
-    return await asyncio.to_thread(run, "-a", f"iscsi://{host}:{port}", *arguments, module="target")
+    return await asyncio.to_thread(run, "-a", f"iscsi://{host}:{port}", *arguments, command=())

@@ -19,7 +19,7 @@ async def test_check_refuses_what_a_start_refuses(tmp_path: Path, capsys: pytest
     async def check(text: str, *options: str) -> str:
         """Return the error message, or "" if the configuration is accepted."""
         (file := tmp_path / "edited.toml").write_text(text)
-        status = await asyncio.to_thread(main, ["--config", str(file), "--check", *options])
+        status = await asyncio.to_thread(main, ["config", "check", "--config", str(file), *options])
         error = capsys.readouterr().err
         assert status == (2 if error else 0) and error.count("\n") <= 1
         return error

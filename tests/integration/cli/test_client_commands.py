@@ -6,6 +6,8 @@ import os
 import re
 import signal
 import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -28,32 +30,47 @@ async def changed(port: int, *arguments: str) -> str:
     return re.sub(r" (COPY|PAIR)\b", "", output)
 
 
+@asynccontextmanager
+async def watching(port: int, *arguments: str) -> AsyncIterator[AsyncIterator[str]]:
+    """Yield the output lines of ``status --watch``, and then check that Ctrl-C ends it."""
+    command = "-m", "target", "-a", f"iscsi://127.0.0.1:{port}", "status", "--watch", "--interval", "0.1", *arguments
+    process = await asyncio.create_subprocess_exec(sys.executable, *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE)
+    assert process.stdout is not None
+    try:
+        async with asyncio.timeout(30):
+            yield (line.decode() async for line in process.stdout)
+    finally:
+        process.send_signal(signal.SIGINT)
+        await process.communicate()
+    assert process.returncode == 130
+
+
 async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
         a, b = arrays.a.port, arrays.b.port
-        assert (await changed(a, "create", "data0", "--wait")).startswith("data0: P-VOL\n")
-        assert await cli(b, "wait", "data0", "PAIR") == (0, "", "")
-        status, output, _ = await cli(a, "status", "--peer", f"iscsi://127.0.0.1:{b}")
+        assert (await changed(a, "cci", "paircreate", "data0", "--wait")).startswith("data0: P-VOL\n")
+        assert await cli(b, "pair", "wait", "data0") == (0, "data0: in sync; the primary site is array 30095\n", "")
+        status, output, _ = await cli(a, "cci", "pairdisplay", "--peer", f"iscsi://127.0.0.1:{b}")
         assert status == 0
         assert [line.split()[-5] for line in output.splitlines()[1:3]] == ["NEVER", "NEVER"]
-        status, _, error = await cli(a, "resync", "data0")
-        assert (status, error) == (228, "pairvol: resync data0: 228 invalid state: the pair is mirroring (PAIR)\n")
-        assert await changed(a, "split", "data0", "-rw") == "data0: P-VOL PSUS\n"
-        assert await cli(a, "wait", "data0", "PAIR", "--timeout", "0.3") == (
-            3, "", "pairvol: wait data0: PAIR not reached within 0.3 s; current state: PSUS\n",
+        status, _, error = await cli(a, "cci", "pairresync", "data0")
+        assert (status, error) == (228, "pairvol: resync data0: 228 invalid state: the pair is in sync\n")
+        assert await changed(a, "cci", "pairsplit", "data0", "-rw") == "data0: P-VOL PSUS\n"
+        assert await cli(a, "pair", "wait", "data0", "--timeout", "0.3") == (
+            1, "", "pairvol: wait data0: timed out after 0.3 s; data0 is split\n",
         )  # fmt: skip
-        _, output, _ = await cli(b, "status", "--json", "data0")
+        _, output, _ = await cli(b, "cci", "pairdisplay", "--json", "data0")
         (pair,) = json.loads(output)
         assert (pair["role"], pair["state"], pair["s_vol_writable"]) == ("S-VOL", "PSUS", True)
-        assert await changed(b, "resync", "data0", "--swap") == "data0: P-VOL\n"
+        assert await changed(b, "cci", "pairresync", "data0", "--swap") == "data0: P-VOL\n"
         await arrays.b.until(0, PairState.PAIR)
-        _, output, _ = await cli(b, "status", "--json")
+        _, output, _ = await cli(b, "cci", "pairdisplay", "--json")
         assert [(pair["pair"], pair["role"]) for pair in json.loads(output)] == [("data0", "P-VOL"), ("data1", "SMPL")]
-        assert await changed(a, "delete", "data0") == "data0: not paired\n"
-        status, output, _ = await cli(b, "wait", "data0", "SMPL", "--json")
+        assert await changed(a, "cci", "pairsplit", "-S", "data0") == "data0: not paired\n"
+        status, output, _ = await cli(b, "cci", "pairevtwait", "data0", "-s", "SMPL", "--json")
         assert (status, [pair["state"] for pair in json.loads(output)]) == (0, ["SMPL"])
-        status, _, error = await cli(b, "wait", "data0", "PAIR")
-        assert (status, error) == (3, "pairvol: wait data0: data0 is not paired; run pairvol cci paircreate data0\n")
+        status, _, error = await cli(b, "pair", "wait", "data0")
+        assert (status, error) == (2, "pairvol: data0 is not replicated; see pairvol health\n")
 
 
 @pytest.mark.slow
@@ -61,47 +78,48 @@ async def test_cci_command_names_options_and_exit_statuses(tmp_path: Path) -> No
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
         a, b = arrays.a.port, arrays.b.port
-        assert (await cli(a, "pairvolchk", "-g", "g", "-ss"))[0] == 11
-        assert await changed(a, "paircreate", "-g", "g", "-vl", "-f", "never") == "data0: P-VOL\ndata1: P-VOL\n"
-        assert await cli(a, "pairevtwait", "-g", "g", "-s", "PAIR", "-t", "20") == (0, "", "")
+        assert (await cli(a, "cci", "pairvolchk", "-g", "g", "-ss"))[0] == 11
+        assert await changed(a, "cci", "paircreate", "-g", "g", "-vl", "-f", "never") == "data0: P-VOL\ndata1: P-VOL\n"
+        assert await cli(a, "cci", "pairevtwait", "-g", "g", "-s", "PAIR", "-t", "20") == (0, "", "")
         await arrays.b.until(0, PairState.PAIR)
         await arrays.b.until(1, PairState.PAIR)
-        assert [(await cli(port, "pairvolchk", "-g", "g"))[0] for port in (a, b)] == [2, 3]
-        status, output, _ = await cli(b, "volchk", "-d", "data0", "-ss")
+        assert [(await cli(port, "cci", "pairvolchk", "-g", "g"))[0] for port in (a, b)] == [2, 3]
+        status, output, _ = await cli(b, "cci", "pairvolchk", "-d", "data0", "-ss")
         assert (status, output) == (33, "pairvolchk : data0 : Volstat is S-VOL.[status = PAIR fence = NEVER]\n")
-        assert [(await cli(port, "paircurchk", "-g", "g", "-IH0"))[0] for port in (a, b)] == [225, 0]
-        _, output, _ = await cli(a, "pairdisplay", "-g", "g", "-fcx", "-CLI", "-l")
+        assert [(await cli(port, "cci", "paircurchk", "-g", "g", "-IH0"))[0] for port in (a, b)] == [225, 0]
+        _, output, _ = await cli(a, "cci", "pairdisplay", "-g", "g", "-fcx", "-CLI", "-l")
         assert [line.split()[8:12] for line in output.splitlines()[1:]] == 2 * [["P-VOL", "PAIR", "NEVER", "100"]]
-        status, _, error = await cli(a, "evtwait", "-g", "g", "-s", "PSUS", "-t", "0.2")
+        status, _, error = await cli(a, "cci", "pairevtwait", "-g", "g", "-s", "PSUS", "-t", "0.2")
         assert (status, error) == (
             233,
             "pairvol: evtwait g: PSUS not reached within 0.2 s; current state: PAIR, PAIR\n",
         )
-        assert (await cli(a, "volchk", "nope"))[0] == 242
-        assert (await cli(a, "volchk", "other"))[0] == 1
-        status, output, _ = await cli(a, "watch", "-g", "g")
-        assert (status, [line.split()[:3] for line in output.splitlines()]) == (
-            0, [["data0", "P-VOL", "PAIR"], ["data1", "P-VOL", "PAIR"]],
-        )  # fmt: skip
+        assert (await cli(a, "cci", "pairvolchk", "nope"))[0] == 242
+        assert (await cli(a, "cci", "pairvolchk", "other"))[0] == 1
+        status, output, _ = await cli(a, "pair", "wait", "g")
+        assert (status, [line.split(";")[0] for line in output.splitlines()]) == (
+            0,
+            ["data0: in sync", "data1: in sync"],
+        )
         # One pair of the group is in the wrong state, so no pair is changed.
-        assert (await cli(a, "pairsplit", "data1", "-rw"))[0] == 0
-        status, _, error = await cli(a, "resync", "-g", "g", "-swaps")
+        assert (await cli(a, "cci", "pairsplit", "data1", "-rw"))[0] == 0
+        status, _, error = await cli(a, "cci", "pairresync", "-g", "g", "-swaps")
         assert (status, error.split(":")[1]) == (228, " resync data1")
-        assert (await cli(a, "volchk", "-g", "g", "-ss"))[0] == 26
-        swapped = await changed(a, "pairresync", "data1", "-swapp", "--peer", f"iscsi://127.0.0.1:{b}")
+        assert (await cli(a, "cci", "pairvolchk", "-g", "g", "-ss"))[0] == 26
+        swapped = await changed(a, "cci", "pairresync", "data1", "-swapp", "--peer", f"iscsi://127.0.0.1:{b}")
         assert swapped == "data1: P-VOL\n"
-        assert (await cli(b, "volchk", "data1"))[0] == 2
-        status, _, error = await cli(a, "pairsplit", "-g", "g", "-S")
-        assert (status, "P-VOLs on both arrays" in error) == (228, True)
-        assert (await cli(a, "pairsplit", "-d", "data1", "-S"))[0] == 0
-        status, _, error = await cli(a, "paircreate", "-g", "g", "-vl")
+        assert (await cli(b, "cci", "pairvolchk", "data1"))[0] == 2
+        status, _, error = await cli(a, "cci", "pairsplit", "-g", "g", "-S")
+        assert (status, "primaries at both sites" in error) == (228, True)
+        assert (await cli(a, "cci", "pairsplit", "-d", "data1", "-S"))[0] == 0
+        status, _, error = await cli(a, "cci", "paircreate", "-g", "g", "-vl")
         assert (status, error) == (
             228,
             "pairvol: create data0: 228 invalid state: the volume is already paired;"
             " no pair of the group was changed\n",
         )
-        assert (await cli(a, "pairsplit", "-g", "g", "-S"))[0] == 0
-        assert (await cli(a, "volchk", "-g", "g", "-ss"))[0] == 11
+        assert (await cli(a, "cci", "pairsplit", "-g", "g", "-S"))[0] == 0
+        assert (await cli(a, "cci", "pairvolchk", "-g", "g", "-ss"))[0] == 11
 
 
 @pytest.mark.slow
@@ -109,34 +127,31 @@ async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> 
     async with pair_of_arrays(tmp_path, PairSpec("data0", group="g"), PairSpec("data1", group="g")) as arrays:
         a, b = arrays.a.port, arrays.b.port
         await arrays.create(0)
-        status, _, error = await cli(a, "verify", "-g", "g")
-        assert (status, error.split(": ", 2)[1:]) == (
-            228, ["verify data1", "228 invalid state: not a P-VOL in PAIR; no verify was started for the group\n"],
-        )  # fmt: skip
-        assert await cli(a, "verify", "data0", "--wait") == (0, "data0: 4.0 MiB compared, equal\n", "")
+        status, _, error = await cli(a, "volume", "verify", "g")
+        assert status == 2 and error.startswith(
+            "pairvol: verify data1: it is not in sync, or this is not its primary site;"
+            " no verify was started for the group\n"
+        )
+        assert await cli(a, "volume", "verify", "data0") == (0, "data0: 4.0 MiB compared, equal\n", "")
         with (arrays.b.state / "data0.vol").open("r+b") as file:  # silent corruption, bypassing the array
             file.seek(1 << 20)
             file.write(b"rot")
-        status, output, _ = await cli(a, "verify", "data0", "--wait")
+        status, output, _ = await cli(a, "volume", "verify", "data0")
         assert (status, output.split("; to repair")[0]) == (
-            225, "data0: 4.0 MiB compared, 64.0 KiB in regions that differ",
+            1, "data0: 4.0 MiB compared, 64.0 KiB in regions that differ",
         )  # fmt: skip
-        _, output, _ = await cli(a, "display", "data0", "--json")
+        _, output, _ = await cli(a, "cci", "pairdisplay", "data0", "--json")
         (pair,) = json.loads(output)
         assert (pair["differing_bytes"], pair["copy_rate"], pair["seconds_left"]) == (64 << 10, None, None)
         assert pair["verify"] == {
             "state": "ended", "compared_bytes": 4 << 20, "differing_bytes": 64 << 10, "busy_bytes": 0,
         }  # fmt: skip
-        status, _, error = await cli(b, "verify", "data0")
-        assert (status, error) == (
-            228,
-            "pairvol: verify data0: 228 invalid state: the local volume is the S-VOL;"
-            " run this on the P-VOL's array, 30095\n",
-        )
-        assert [(await cli(a, verb, "data0"))[0] for verb in ("split", "resync")] == [0, 0]
+        status, _, error = await cli(b, "volume", "verify", "data0")
+        assert (status, error) == (2, "pairvol: verify data0: the local volume is the secondary; run this at 30095\n")
+        assert [(await cli(a, "pair", verb, "data0"))[0] for verb in ("split", "resync")] == [0, 0]
         await arrays.a.until(0, PairState.PAIR)
         assert arrays.equal()
-        assert (await cli(a, "verify", "data0", "--wait"))[0] == 0
+        assert (await cli(a, "volume", "verify", "data0"))[0] == 0
 
 
 @pytest.mark.slow
@@ -152,18 +167,20 @@ async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path
             return (await arrays.a.status(0)).bytes_per_second > 0
 
         await wait_until(moving, within=15, what="a copy with a speed")
-        _, output, _ = await cli(a, "display", "-v", "data0")
+        _, output, _ = await cli(a, "cci", "pairdisplay", "-v", "data0")
         assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy, " in output and " s remaining\n" in output
-        assert await cli(a, "rate", "data0", "unlimited") == (0, "", "")
+        assert (await cli(a, "pair", "throttle", "data0", "unlimited"))[::2] == (0, "")
         await arrays.a.until(0, PairState.PAIR)  # this would take four minutes at the old rate
-        assert await cli(b, "rate", "data0", "2MiB") == (
-            0, "", "pairvol: rate data0: no effect until a swap; set the rate on the P-VOL's array\n",
+        assert (await cli(b, "pair", "throttle", "data0", "2MiB"))[::2] == (
+            0, "pairvol: throttle data0: no effect until a swap; set the rate at array 30095\n",
         )  # fmt: skip
         assert (await arrays.b.status(0)).copy_rate == 2 << 20
-        assert await cli(a, "rate", "data0", "4MiB") == (0, "", "")
-        assert (await cli(a, "verify", "data0"))[0] == 0
-        status, output, _ = await cli(a, "watch", "data0", "--interval", "0.2")
-        assert status == 0 and "verify running: " in output.splitlines()[0] and "verify" not in output.splitlines()[-1]
+        assert (await cli(a, "pair", "throttle", "data0", "4MiB"))[::2] == (0, "")
+        assert (await cli(a, "volume", "verify", "data0", "--no-wait"))[0] == 0
+        async with watching(a, "data0") as lines:
+            while "verify running: " not in await anext(lines):
+                pass
+        assert (await cli(a, "volume", "verify", "data0"))[:2] == (0, "data0: 16.0 MiB compared, equal\n")
         arrays.a.config.write_text(arrays.a.config.read_text().replace('"64KiB"', '"1MiB"'))
         os.kill(arrays.a.process.pid, signal.SIGHUP)
 
@@ -178,15 +195,15 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
     async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
         a, b = arrays.a.port, arrays.b.port
         await arrays.create()
-        assert (await cli(a, "takeover", "data0"))[0] == 0
-        assert (await cli(b, "horctakeover", "data0"))[0] == 1
+        assert (await cli(a, "cci", "horctakeover", "data0"))[0] == 0
+        assert (await cli(b, "cci", "horctakeover", "data0"))[0] == 1
         await arrays.a.until(0, PairState.PAIR)
-        assert (await cli(b, "volchk", "data0", "-ss"))[0] == 23
+        assert (await cli(b, "cci", "pairvolchk", "data0", "-ss"))[0] == 23
         await arrays.cut()
         await arrays.a.until(0, PairState.PSUE)
-        status, _, error = await cli(a, "takeover", "data0")
-        assert (status, "takeover --force" in error) == (225, True)
-        status, output, _ = await cli(a, "takeover", "data0", "--force", "--yes-i-know", "data0", "--json")
+        status, _, error = await cli(a, "cci", "horctakeover", "data0")
+        assert (status, "take over with --force" in error) == (225, True)
+        status, output, _ = await cli(a, "cci", "horctakeover", "data0", "--force", "--yes-i-know", "data0", "--json")
         (pair,) = json.loads(output)
         assert (status, pair["exit_status"], pair["role"], pair["peer_superseded"]) == (2, 2, "P-VOL", True)
         assert (await arrays.a.write(0, 100, b"a" * 512)).status == 0
@@ -197,13 +214,18 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
             return bool((await arrays.b.status(0)).flags & StatusFlag.SUPERSEDED)
 
         await wait_until(superseded, what="array B to be superseded")
-        _, output, _ = await cli(b, "display", "data0")
-        assert "SPLIT BRAIN" in output and "keep the data of array 30095: pairvol pair resync data0 --good p" in output
-        status, _, error = await cli(b, "takeover", "data0")
-        assert (status, "specify the resync source" in error) == (225, True)
+        _, output, _ = await cli(b, "cci", "pairdisplay", "data0")
+        assert (
+            "SPLIT BRAIN" in output
+            and "keep the data of array 30095: pairvol pair resync data0 --from 30095 --force" in output
+        )
+        status, _, error = await cli(b, "cci", "horctakeover", "data0")
+        assert (status, "a resync needs a source" in error) == (225, True)
         assert "a new WWID can make the hosts at both sites rescan" in output
-        assert "data0 gets a new WWID" in (await cli(b, "resync", "data0", "--good", "p", "--dry-run")).output
-        assert (await cli(a, "resync", "data0", "--good", "p"))[0] == 0
+        assert (
+            "data0 gets a new WWID" in (await cli(b, "cci", "pairresync", "data0", "--good", "p", "--dry-run")).output
+        )
+        assert (await cli(a, "cci", "pairresync", "data0", "--good", "p"))[0] == 0
         await arrays.b.until(0, PairState.PAIR)
         assert arrays.b.file("data0")[100 * 512 : 101 * 512] == b"a" * 512
         assert arrays.b.file("data0")[900 * 512 : 901 * 512] == bytes(512)
@@ -214,37 +236,39 @@ async def test_group_is_changed_and_taken_over_atomically(tmp_path: Path) -> Non
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
         a, b = arrays.a.port, arrays.b.port
-        assert (await cli(a, "create", "-g", "g"))[0] == 0
+        assert (await cli(a, "cci", "paircreate", "-g", "g"))[0] == 0
         for lun in (0, 1):
             await arrays.b.until(lun, PairState.PAIR)
-        assert (await cli(b, "takeover", "-g", "g"))[0] == 1
+        assert (await cli(b, "cci", "horctakeover", "-g", "g"))[0] == 1
         assert arrays.a.log.count("group g: committed atomically: data0, data1") == 2, (
             "created; out of PAIR, without a split"
         )
         for lun in (0, 1):
             assert (await arrays.b.until(lun, PairState.PAIR)).role is PairRole.P_VOL
-        assert (await cli(a, "split", "-g", "g", "-rw"))[0] == 0
-        assert (await cli(a, "resync", "data0", "-swaps"))[0] == 0
-        assert (await cli(b, "volchk", "-g", "g"))[0] == 236
+        assert (await cli(a, "cci", "pairsplit", "-g", "g", "-rw"))[0] == 0
+        assert (await cli(a, "cci", "pairresync", "data0", "-swaps"))[0] == 0
+        assert (await cli(b, "cci", "pairvolchk", "-g", "g"))[0] == 236
         await arrays.a.until(0, PairState.PAIR)
-        assert await changed(b, "resync", "-g", "g") == "data0: S-VOL\ndata1: P-VOL\n", "data0 is already in PAIR"
+        assert await changed(b, "cci", "pairresync", "-g", "g") == "data0: S-VOL\ndata1: P-VOL\n", (
+            "data0 is already in PAIR"
+        )
         await arrays.b.until(1, PairState.PAIR)
-        status, _, error = await cli(b, "split", "-g", "g")
+        status, _, error = await cli(b, "cci", "pairsplit", "-g", "g")
         assert (status, error) == (
             228,
-            "pairvol: split g: 228 invalid state: the group has P-VOLs on both arrays: change its pairs one by one;"
+            "pairvol: split g: 228 invalid state: the group has primaries at both sites: change its pairs one by one;"
             " no pair of the group was changed\n",
         )
-        assert (await cli(b, "takeover", "-g", "g"))[0] == 1
+        assert (await cli(b, "cci", "horctakeover", "-g", "g"))[0] == 1
         await arrays.b.until(0, PairState.PAIR)
         await arrays.cut()
         assert (await arrays.b.write(1, 0, b"b" * 512)).status == 0  # prevents an automatic resync
-        status, output, _ = await cli(a, "takeover", "-g", "g", "--force", "--yes-i-know", "g", "--json")
+        status, output, _ = await cli(a, "cci", "horctakeover", "-g", "g", "--force", "--yes-i-know", "g", "--json")
         assert (status, [pair["exit_status"] for pair in json.loads(output)]) == (2, [2, 2])
         assert [pair["role"] for pair in json.loads(output)] == ["P-VOL", "P-VOL"]
         await arrays.restore_link()
-        assert (await cli(b, "volchk", "-g", "g", "-ss"))[0] == 35
-        assert (await cli(a, "resync", "-g", "g", "--good", "p"))[0] == 0
+        assert (await cli(b, "cci", "pairvolchk", "-g", "g", "-ss"))[0] == 35
+        assert (await cli(a, "cci", "pairresync", "-g", "g", "--good", "p"))[0] == 0
         for lun in (0, 1):
             await arrays.b.until(lun, PairState.PAIR)
 
@@ -253,60 +277,52 @@ async def test_symlink_name_selects_the_verb_and_watch_follows_until_sigint(tmp_
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
         url = f"iscsi://127.0.0.1:{arrays.a.port}"
         link = tmp_path / "pairvolchk"
-        link.symlink_to(ROOT / "initiator_shim/pair_control/__main__.py")
+        link.symlink_to(ROOT / "target/__main__.py")
         process = await asyncio.create_subprocess_exec(
             sys.executable, str(link), "-a", url, "data0", "-ss", env={**os.environ, "PYTHONPATH": str(ROOT)},
             stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
         output, _ = await process.communicate()
         assert (process.returncode, output) == (11, b"pairvolchk : data0 : Volstat is SMPL.\n")
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "target", "-a", url, "watch", "--follow", "--json",
-            "--interval", "0.1", cwd=ROOT, stdout=asyncio.subprocess.PIPE,
-        )  # fmt: skip
-        assert process.stdout is not None
-        async with asyncio.timeout(30):
-            assert json.loads(await process.stdout.readline())["state"] == "SMPL"
+        async with watching(arrays.a.port, "--json") as lines:
+            assert json.loads(await anext(lines))["volumes"][0]["state"] == "not paired"
             await arrays.create()
-            state = ""
-            while state != "PAIR":
-                state = json.loads(await process.stdout.readline())["state"]
-            process.send_signal(signal.SIGINT)
-            assert await process.wait() == 130
+            while json.loads(await anext(lines))["volumes"][0]["state"] != "in sync":
+                pass
 
 
 @pytest.mark.slow
 async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
-        assert (await cli(arrays.a.port, "split", "nope"))[::2] == (
-            2, "pairvol: no pair or group nope at this array (pairs: data0)\n",
+        assert (await cli(arrays.a.port, "cci", "pairsplit", "nope"))[::2] == (
+            2, "pairvol: no volume or group nope (replicated volumes: data0)\n",
         )  # fmt: skip
-        status, output, _ = await cli(arrays.a.port, "display")
+        status, output, _ = await cli(arrays.a.port, "cci", "pairdisplay")
         assert output.splitlines()[3] == "(R) lines are inferred by array 30095; use --peer to query the peer"
         await arrays.create()
         await arrays.cut()
         await arrays.a.until(0, PairState.PSUE)
-        status, output, _ = await cli(arrays.a.port, "display")
+        status, output, _ = await cli(arrays.a.port, "cci", "pairdisplay")
         assert status == 0
         assert output.splitlines()[2].split()[4:6] == ["-.S-VOL", "----"]
         down = r"array 30096 +no answer since [-\d ]*\d\d:\d\d:\d\d; it may be down, or cut off \(.+\)"
         assert re.fullmatch(down, output.splitlines()[4])
         peer = f"iscsi://127.0.0.1:{arrays.b.port}"
-        _, output, _ = await cli(arrays.a.port, "status", "--peer", peer)
+        _, output, _ = await cli(arrays.a.port, "cci", "pairdisplay", "--peer", peer)
         assert re.fullmatch(down, output.splitlines()[3]) and "array 30095 has the only current replica" in output
-        status, output, error = await cli(arrays.a.port, "resync", "data0")
+        status, output, error = await cli(arrays.a.port, "cci", "pairresync", "data0")
         assert (status, output, error.partition("pairvol: array 30096: no answer")[0]) == (
             228, "",
-            "pairvol: resync data0: 228 invalid state: the pair is suspended by an error (PSUE): specify the resync"
-            " source; run pairvol pair resync --good p data0 (keep the data of array 30095)"
-            " or pairvol pair resync --good s data0"
+            "pairvol: resync data0: 228 invalid state: the pair is suspended by an error, so a resync needs a source;"
+            " run pairvol pair resync data0 --from 30095 --force (keep the data of array 30095)"
+            " or pairvol pair resync data0 --from 30096 --force"
             " (keep the data of array 30096), once array 30096 is reachable: the link to it is down\n",
         )  # fmt: skip
         unreachable = f"iscsi://127.0.0.1:{free_port()}"
-        _, _, error = await cli(arrays.a.port, "status", "--peer", unreachable)
+        _, _, error = await cli(arrays.a.port, "cci", "pairdisplay", "--peer", unreachable)
         assert error == f"pairvol: cannot connect to {unreachable.removeprefix('iscsi://')}: Connection refused\n"
-        assert (await cli(arrays.a.port, "delete", "data0", "--force"))[0] == 0
-        status, _, error = await cli(arrays.a.port, "create", "data0")
+        assert (await cli(arrays.a.port, "cci", "pairsplit", "-S", "data0", "--force"))[0] == 0
+        status, _, error = await cli(arrays.a.port, "cci", "paircreate", "data0")
         assert status == 221
         assert error.startswith("pairvol: create data0: 221 command rejected: ")
 
@@ -317,7 +333,7 @@ async def test_create_reports_a_pair_name_mismatch_between_sites(tmp_path: Path)
         arrays.b.config.write_text(arrays.b.config.read_text().replace("data0", "disk0"))
         await arrays.b.start()
         await wait_until(lambda: "not configured at the peer" in arrays.a.log, what="the handshake")
-        status, _, error = await cli(arrays.a.port, "create", "data0")
+        status, _, error = await cli(arrays.a.port, "cci", "paircreate", "data0")
         assert status != 0 and "data0: the pair is configured at array 30095, but not at array 30096" in error
         assert "disk0: the pair is configured at array 30096" in error and "the same name at both sites" in error
         assert not re.search(f"{ADMIN_INITIATOR_NAME}.*logged in", arrays.a.log), "monitors poll with pairvol"
@@ -327,7 +343,7 @@ async def test_denied_login_reports_the_initiator_name_that_needs_a_rule(tmp_pat
     arguments = "--portal", "127.0.0.1:0", "--volume", "1M", "--access", "initiator=iqn.2026-11.org.example:*"
     async with running_array(tmp_path, *arguments) as array:
         for url in ((), ("-a", array.urls[0].removesuffix("/0"))):
-            status, _, error = await cli(array.address[1], "array", *url)
+            status, _, error = await cli(array.address[1], "status", *url)
             assert status == 2 and f"the array needs an access rule for {ADMIN_INITIATOR_NAME}" in error
 
 
@@ -341,19 +357,21 @@ async def test_losses_of_resync_and_delete_are_planned_and_need_force(tmp_path: 
         await host.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
         assert (await b.write(0, 0, b"b" * 512)).status == 0
         for verb, kind, loss in (
-            ("resync", "data", "the writes to data0 that only array 30096 has are discarded"),
-            ("delete", "host_disk", "host iqn.2026-11.org.example:backup loses data0"),
+            (("pairresync",), "data", "the writes to data0 that only array 30096 has are discarded"),
+            (("pairsplit", "-S"), "host_disk", "host iqn.2026-11.org.example:backup loses data0"),
         ):
-            status, _, error = await cli(a.port, verb, "data0")
+            status, _, error = await cli(a.port, "cci", *verb, "data0")
             assert status == 228 and loss in error and error.endswith("repeat it with --force\n")
             status, output, _ = await cli(
-                b.port if verb == "delete" else a.port, verb, "data0", "--force", "--dry-run", "--json"
+                b.port if "-S" in verb else a.port, "cci", *verb, "data0", "--force", "--dry-run", "--json"
             )
             assert status == 0 and any(
                 each["kind"] == kind and loss in each["text"] for each in json.loads(output)["losses"]
             )
-        assert (await cli(b.port, "takeover", "data0", "--dry-run")).output.startswith("would move the P-VOL")
-        assert (await cli(a.port, "split", "data0", "--dry-run")).status == 228
+        assert (await cli(b.port, "cci", "horctakeover", "data0", "--dry-run")).output.startswith(
+            "would make array 30096 the primary site"
+        )
+        assert (await cli(a.port, "cci", "pairsplit", "data0", "--dry-run")).status == 228
         assert (await a.status(0)).state is PairState.PSUS
-        assert (await cli(a.port, "resync", "data0", "--force")).status == 0
+        assert (await cli(a.port, "cci", "pairresync", "data0", "--force")).status == 0
         host.close()

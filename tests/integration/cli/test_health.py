@@ -23,12 +23,6 @@ from tests.support.pair_of_arrays import PairOfArrays, write_cdb
 pytestmark = pytest.mark.slow
 
 
-def name_sites(arrays: PairOfArrays) -> None:
-    for array, site, peer in ((arrays.a, "berlin", "paris"), (arrays.b, "paris", "berlin")):
-        text = array.config.read_text().replace("[array]\n", f'[array]\nsite = "{site}"\n')
-        array.config.write_text(text.replace("[remote_copy]\n", f'[remote_copy]\npeer_site = "{peer}"\n'))
-
-
 async def until_health(port: int, exit_status: int, *patterns: str) -> None:
     seen = [(0, "", "")]
 
@@ -45,7 +39,7 @@ async def until_health(port: int, exit_status: int, *patterns: str) -> None:
 async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness:
         arrays = PairOfArrays(tmp_path, [PairSpec("db", stretched=True, group="shop")], witnesses=witness.urls)
-        name_sites(arrays)
+        arrays.name_sites()
         berlin, paris = arrays.a, arrays.b
         async with arrays:
             await arrays.create()
@@ -61,7 +55,7 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
                 paris.port, 2, "^NO SERVICE at paris since .*: db\n", "berlin +no answer since", takeover
             )
             assert (await cli(paris.port, "status"))[0] == 0
-            _, _, warning = await cli(paris.port, "takeover", "shop", "--force", "--yes-i-know", "shop")
+            _, _, warning = await cli(paris.port, "pair", "takeover", "shop", "--force")
             assert "berlin" in warning and "30095" not in warning
 
             status, output, _ = await cli(paris.port, "health", "--json")
@@ -74,12 +68,12 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
 async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_link_and_pairs(tmp_path: Path) -> None:
     async with PairOfArrays(tmp_path, [PairSpec("db")]) as arrays:
         await arrays.create()
-        name_sites(arrays)
+        arrays.name_sites()
         await manage(arrays.a.state, "config reload")
         named_from = len(arrays.a.log)
         await arrays.b.kill()
         await until_health(arrays.a.port, 1, "paris +no answer since")
-        assert "paris is unreachable" in (await cli(arrays.a.port, "delete", "db"))[2]
+        assert "paris is unreachable" in (await cli(arrays.a.port, "cci", "pairsplit", "-S", "db"))[2]
     log = arrays.a.log[named_from:]
     assert "link to paris is down" in log and "refused: paris is unreachable" in log
     assert not re.search("array 3009[56]|the peer", log)
@@ -87,7 +81,7 @@ async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_li
 
 async def test_either_site_reports_an_offline_volume_and_an_expiring_certificate(tmp_path: Path) -> None:
     arrays, authority = PairOfArrays(tmp_path, [PairSpec("db")]), Authority(tmp_path)
-    name_sites(arrays)
+    arrays.name_sites()
     for array, serial, days in ((arrays.a, "30095", 365), (arrays.b, "30096", 10)):
         files = authority.issue(array.site, serial, ends=days).toml()
         array.config.write_text(array.config.read_text().replace("[remote_copy]\n", f"[remote_copy]\n{files}"))

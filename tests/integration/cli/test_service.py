@@ -19,7 +19,7 @@ from tests.support.array_process import running_array
 UNITS = ROOT / "scripts" / "service"
 
 
-@pytest.mark.parametrize("program", ["target", "initiator_shim"])
+@pytest.mark.parametrize("program", ["serve", "shim"])
 async def test_service_notifies_systemd_and_logs_in_journal_format(program: str, tmp_path: Path) -> None:
     manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     manager.bind(str(tmp_path / "notify"))
@@ -33,10 +33,17 @@ async def test_service_notifies_systemd_and_logs_in_journal_format(program: str,
     async with running_array(tmp_path, *ANY, "--volume", "1M") as array:
         host, port = array.address
         arguments = (
-            [*ANY, "--volume", "1M"] if program == "target" else ["--listen", f"{host}:0", "--array", f"{host}:{port}"]
+            [*ANY, "--volume", "1M"] if program == "serve" else ["--listen", f"{host}:0", "--array", f"{host}:{port}"]
         )
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", program, *arguments, stdout=asyncio.subprocess.PIPE, stderr=journal, env=environment
+            sys.executable,
+            "-m",
+            "target",
+            program,
+            *arguments,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=journal,
+            env=environment,
         )
         assert process.stdout is not None
         try:
@@ -68,11 +75,11 @@ def test_unit_files_are_valid_and_hardened(require_tool: Callable[[str], str], t
 
 def test_check_validates_a_configuration_without_serving_it(tmp_path: Path) -> None:
     good = tmp_path / "array.toml"
-    good.write_text(run("--example", "site-a").stdout)
-    checked = run("--config", str(good), "--portal", "127.0.0.1:0", "--check")
+    good.write_text(run("site-a", command=("config", "example")).stdout)
+    checked = run("--config", str(good), "--portal", "127.0.0.1:0", command=("config", "check"))
     assert checked.stdout == f"{good}: configuration is valid\n"
     assert not (tmp_path / "state-a").exists()
     shutil.copy(good, bad := tmp_path / "bad.toml")
     bad.write_text(re.sub(r"# (certificate|private_key|ca)_file", r"\1_file", good.read_text()))
-    refused = run("--config", str(bad), "--check")
+    refused = run("--config", str(bad), command=("config", "check"))
     assert refused.returncode == 2 and "array-a.key" in refused.stderr

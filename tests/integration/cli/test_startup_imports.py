@@ -44,7 +44,7 @@ def list_modules(program: str, *arguments: str) -> set[str]:
 
 
 def list_array_modules(*arguments: str) -> set[str]:
-    return list_modules(_PRINT_MODULES_WHEN_READY, "--portal", "127.0.0.1:0", *arguments)
+    return list_modules(_PRINT_MODULES_WHEN_READY, "serve", "--portal", "127.0.0.1:0", *arguments)
 
 
 def test_scratch_array_imports_neither_replication_nor_management_commands() -> None:
@@ -70,6 +70,20 @@ def test_other_arrays_leave_no_import_for_later(option: str, tmp_path: Path) -> 
     assert "crc32c" in modules
 
 
-def test_pairvol_parses_its_arguments_without_the_setup_code() -> None:
-    modules = list_modules("import sys, target.cli.pairvol; target.cli.pairvol.argument_parser(); print(*sys.modules)")
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("status", {"status"}),
+        ("-a DIR pair split db", {"pair"}),
+        ("host list", {"host"}),
+        ("config reload", {"config"}),
+        ("volume list", {"volume", "pair"}),  # volume verify
+        ("site list", {"site", "setup"}),  # site token
+        ("init berlin --address 192.0.2.1", {"setup"}),
+    ],
+)
+def test_parser_imports_only_the_chosen_command(line: str, expected: set[str]) -> None:
+    program = "import sys, target.cli.main as cli; cli.parse_arguments(sys.argv[1:]); print(*sys.modules)"
+    modules, package = list_modules(program, *line.split()), "target.cli.commands."
+    assert {name.removeprefix(package) for name in modules if name.startswith(package)} == expected
     assert modules.isdisjoint({"cryptography", "target.management.setup.commands", "target.array.array"})

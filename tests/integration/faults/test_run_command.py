@@ -55,7 +55,7 @@ def build_run(prelude: str, *arguments: str) -> list[str]:
     return [
         sys.executable,
         "-c",
-        f"{prelude}; import target.cli.pairvol; exit(target.cli.pairvol.main())",
+        f"{prelude}; from target.__main__ import main; exit(main())",
         "run",
         *arguments,
     ]

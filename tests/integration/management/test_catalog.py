@@ -95,7 +95,7 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
 
     await wait_until(has_caught_up, within=TIMEOUT_SECONDS)
     assert await list_hosts(paris) == {HOST: ["db", "logs"]} and (paris.state / "old.img").exists()
-    await berlin.cli("resync", "shop", "--good", "p", "--wait")
+    await berlin.cli("pair", "resync", "shop", "--from", "berlin", "--force", "--wait")
     await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
     for name in ("db.img", "logs.img"):
         assert (paris.state / name).read_bytes() == (berlin.state / name).read_bytes()
@@ -346,7 +346,7 @@ async def test_file_of_a_former_p_vol_does_not_share_the_wwid_that_the_survivor_
     berlin, paris = sites.berlin, sites.paris
     wwid = (await berlin.manage("volume add", name="mail", size="1MiB", mode="active/passive"))["wwid"]
     await berlin.stop()
-    await paris.cli("takeover", "mail", "--force", "--yes-i-know", "mail")
+    await paris.cli("pair", "takeover", "mail", "--force")
     await paris.manage("volume set", name="mail", mode="local", force=True)
     await berlin.start()
 
@@ -425,7 +425,7 @@ async def promote_paris_while_berlin_is_down(sites: ManagedSites, lun: int) -> N
     await sites.paris.start()
 
     async def is_promoted() -> bool:
-        await sites.paris.cli("takeover", "shop", "--force", "--incomplete", "--yes-i-know", "shop")
+        await sites.paris.cli("pair", "takeover", "shop", "--force", "--incomplete")
         return (await sites.paris.status(lun)).role is PairRole.P_VOL
 
     await wait_until(is_promoted, within=TIMEOUT_SECONDS)

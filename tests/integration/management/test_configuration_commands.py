@@ -41,9 +41,9 @@ async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: A
     state, file = tmp_path / "state", tmp_path / "site.toml"
     file.write_text(CONFIG.replace("1MiB", "3MiB") + SECOND_VOLUME)
     changes = 'volume db: size: "1MiB" -> "3MiB"\nvolume log: added\nberlin: configuration reloaded\n'
-    assert await local_cli(state, "reload") == (0, changes, "")
+    assert await local_cli(state, "config", "reload") == (0, changes, "")
     file.write_text(CONFIG + SECOND_VOLUME)
-    refused = await local_cli(state, "reload")
+    refused = await local_cli(state, "config", "reload")
     assert refused.status == 2 and "volume db cannot shrink" in refused.error and refused.error.count("\n") == 1
     shown = tomllib.loads((await local_cli(state, "config", "show")).output)
     assert [(volume["name"], volume["size"]) for volume in shown["volumes"]] == [("db", "3MiB"), ("log", "2MiB")]
@@ -54,7 +54,7 @@ async def test_drop_ins_extend_the_file_and_the_socket_ignores_access_rules(arra
     assert stat.S_IMODE((state / "admin.sock").stat().st_mode) == 0o600
     session = await array.connect("iqn.2026-11.org.example:host")
     with pytest.raises(UserError, match="reload needs an administrator"):
-        await run_command(session, ManagementRequest("reload"))
+        await run_command(session, ManagementRequest("config reload"))
     with pytest.raises(UserError, match="no command 'format'"):
         await run_command(session, ManagementRequest("format"))
     session.close()
@@ -67,7 +67,7 @@ async def test_drop_ins_extend_the_file_and_the_socket_ignores_access_rules(arra
     assert [volume["name"] for volume in (await manage(state, "config show"))["volumes"]] == ["db", "log"]
     assert (tmp_path / "site.toml").read_text() == CONFIG
     await array.stop()
-    stopped = await local_cli(state, "reload")
+    stopped = await local_cli(state, "config", "reload")
     assert stopped.status == 2 and "no array is running" in stopped.error
 
 
@@ -109,7 +109,7 @@ async def test_path_that_is_not_utf_8_is_refused(array: Array, tmp_path: Path) -
 def test_array_does_not_start_on_a_directory_that_was_never_set_up(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["--state-dir", str(tmp_path / "typo"), "--portal", "127.0.0.1:0", "--check"]) == 2
+    assert main(["config", "check", "--state-dir", str(tmp_path / "typo"), "--portal", "127.0.0.1:0"]) == 2
     assert "pairvol init or pairvol join" in capsys.readouterr().err
     assert not (tmp_path / "typo").exists()
 
@@ -120,7 +120,7 @@ async def test_reload_that_takes_a_volume_from_a_host_needs_force(array: Array, 
     session = await array.connect(host)
     await session.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
     (tmp_path / "site.toml").write_text(CONFIG.partition("[[volumes]]")[0] + SECOND_VOLUME)
-    planned = await local_cli(state, "reload", "--dry-run")
+    planned = await local_cli(state, "config", "reload", "--dry-run")
     assert planned.status == 0 and "would apply: volume db: removed\n" in planned.output
     assert f"LOSS: host {host} loses volume db at berlin\n" in planned.output
     with pytest.raises(UserError, match=f"host {host} loses volume db"):

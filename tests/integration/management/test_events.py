@@ -39,11 +39,11 @@ async def run_commands(berlin: SiteArray, paris: SiteArray) -> None:
     """Run accepted and refused commands, on the admin socket of berlin and over iSCSI at paris."""
     admin, remote = await connect_admin(berlin.state), await paris.connect(OPERATOR)
     await send_pair_control(admin, 0, PairControlOut(PairOut.CREATE, PairOption.NO_COPY), b"", TIMEOUT_SECONDS)
-    await run_command(admin, ManagementRequest("reload"), TIMEOUT_SECONDS)
+    await run_command(admin, ManagementRequest("config reload"), TIMEOUT_SECONDS)
     with pytest.raises(PairRefused):
         await send_pair_control(remote, 1, PairControlOut(PairOut.SPLIT), b"", TIMEOUT_SECONDS)
     with pytest.raises(UserError):
-        await run_command(remote, ManagementRequest("reload"), TIMEOUT_SECONDS)
+        await run_command(remote, ManagementRequest("config reload"), TIMEOUT_SECONDS)
     await asyncio.gather(admin.logout(), remote.logout())
 
 
@@ -61,9 +61,9 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
             "paris: link to .* is up",
             "paris: pair db: .*SMPL.* -> ",
             rf"berlin: create db \(no copy\) by .*{user}.*: accepted",
-            f"berlin: reload by .*{user}.*: completed",
+            f"berlin: config reload by .*{user}.*: completed",
             f"paris: split log by {OPERATOR} from 127.0.0.1: refused: the volume is not paired",
-            f"paris: reload by {OPERATOR} from 127.0.0.1: refused: it needs an administrator",
+            f"paris: config reload by {OPERATOR} from 127.0.0.1: refused: it needs an administrator",
         ):
             assert has_line(lines, pattern), (pattern, lines)
         assert "is up" not in paris.log
@@ -80,7 +80,7 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
         status, output, _ = await local_cli(berlin.state, "events", "--since", "1h")
     shown = output.splitlines()
     assert status == 0 and shown[:-1] == sorted(shown[:-1], key=lambda line: line[:19])
-    assert has_line(shown, r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d  paris   info     reload by .*: completed")
+    assert has_line(shown, r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d  paris   info     config reload by .*: completed")
     assert has_line(shown, ".* berlin  info     create db")
     assert has_line(shown, ".* berlin  warning  array starting after an unclean shutdown")
     assert re.match("note: .* is not connected", shown[-1])

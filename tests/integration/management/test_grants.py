@@ -70,7 +70,7 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
         assert [(grant["kind"], grant["sites"]) for grant in listed] == kinds
         admin, link, _, witness, host, export = listed
         secret = (berlin.state / "secrets/admin.chap").read_bytes()
-        assert link["expires_at"] and secret.decode() not in (await berlin.cli("grant", "list")).output
+        assert link["expires_at"] and secret.decode() not in (await berlin.cli("site", "list", "--credentials")).output
         session = await log_in_as_admin(paris, secret)
         with pytest.raises(UserError, match="db would no longer fail over automatically"):
             await berlin.manage("witness remove")

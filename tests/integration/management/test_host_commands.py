@@ -1,4 +1,4 @@
-"""``pairvol host add``, ``host remove`` and ``host list`` at two sites."""
+"""``pairvol host add``, ``host set``, ``host remove`` and ``host list`` at two sites."""
 
 import re
 from collections.abc import AsyncIterator
@@ -103,6 +103,19 @@ async def test_life_cycle_of_a_host(sites: Sites) -> None:
         assert host["chap"]["secret"] not in (array.state / "secrets/catalog.json").read_text()
         with pytest.raises(LoginRefused, match="authorization failure"):  # the last rule is gone, but it stays closed
             await array.connect(OTHER)
+
+
+async def test_set_changes_a_host_at_both_sites_but_creates_none(sites: Sites) -> None:
+    a, b = sites.a, sites.b
+    host = await manage(a.state, "host add", name=NODE, volumes=["db"])
+    refused = await local_cli(b.state, "host", "set", OTHER, "--volume", "db")
+    assert refused.status == 2 and f"there is no host {OTHER}: did you mean {NODE}?" in refused.error
+    arguments = "host", "set", NODE, "--near", "30096", "--volume", "log"
+    assert (await local_cli(b.state, *arguments, "--dry-run")).status == 0
+    assert await list_hosts(a, "volumes") == 2 * [{NODE: ["db"]}]
+    assert (await local_cli(b.state, *arguments, "--json")).json()["chap"] == host["chap"]
+    assert await list_hosts(a, "volumes") == 2 * [{NODE: ["db", "log"]}]
+    assert await list_hosts(a, "near") == 2 * [{NODE: "array 30096"}]
 
 
 async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_nothing(sites: Sites) -> None:

@@ -104,8 +104,8 @@ async def test_commands_do_not_disturb_hosts(tmp_path: Path, witnesses: tuple[Wi
     async with running(tmp_path, "tls", old.direct_url) as arrays:
         a, b, address = arrays.a, arrays.b, f"127.0.0.2:{free_port()}"
         async with hosts_write(arrays):
-            assert (await local_cli(b.state, "link", "rekey")).status == 0
-            assert (await local_cli(a.state, "link", "move", SERIALS["b"], address)).status == 0
+            assert (await local_cli(b.state, "site", "rekey")).status == 0
+            assert (await local_cli(a.state, "site", "set", SERIALS["b"], "--link-address", address)).status == 0
             await manage(a.state, "site set --link-address", name=SERIALS["a"], address="127.0.0.3")
             changed = await local_cli(a.state, "witness", "set", new.direct_url)
             assert changed.output.endswith(f"is {new.direct_url}\nprotected: db\n"), changed

@@ -114,4 +114,6 @@ async def test_changing_command_cannot_complete_without_a_plan(bench: Bench, nam
 
 
 def test_cli_has_every_command_of_the_array() -> None:
-    assert set(COMMANDS) - {PAIR_USAGE.name} <= {command.name for command in load_commands()}
+    assert {" ".join(name.split()[:2]) for name in COMMANDS} - {PAIR_USAGE.name} <= {
+        command.name for command in load_commands()
+    }

@@ -13,7 +13,6 @@ from scripts.harness.managed_sites import ManagedSites, run_module
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from target.cli.connection import AnonymousSession
 
-PAIRCTL = "target"
 SET_FAULTS = PairControlOut(PairOut.SET_FAULTS)
 
 
@@ -23,8 +22,8 @@ async def test_printed_profile_manages_both_sites_and_survives_the_loss_of_one(t
         profile = tmp_path / "profile.toml"
         profile.touch(0o600)
         profile.write_text((await sites["berlin"].cli("profile")).output)
-        remote = PAIRCTL, "--profile", str(profile)
-        reloaded = await run_module(*remote, "-a", "paris", "reload")
+        remote = "target", "--profile", str(profile)
+        reloaded = await run_module(*remote, "-a", "paris", "config", "reload")
         assert reloaded.output.startswith("paris: configuration reloaded")
         assert "run it on the array's machine" in (await run_module(*remote, "profile")).error
         await sites["berlin"].kill()

@@ -118,7 +118,7 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
     await until_state(survivor, DB, PairState.PSUE)
     with pytest.raises(UserError, match="run pairvol pair takeover archive --force first"):
         await survivor.manage("site replace", name=lost)
-    await survivor.cli("takeover", "archive", "--force", "--yes-i-know", "archive")
+    await survivor.cli("pair", "takeover", "archive", "--force")
     printed = (await survivor.cli("site", "replace", lost)).output.split()
     token = next(word for word in printed if word.startswith("pv1"))
 
@@ -206,7 +206,7 @@ async def test_replaced_machine_does_not_serve_its_p_vol(tmp_path: Path, informa
         await old.manage("volume add", name="db", size="1MiB", mode="active/passive")
         secret = (old.state / "secrets/admin.chap").read_bytes()
         await old.stop()
-        await berlin.cli("takeover", "db", "--force", "--yes-i-know", "db")
+        await berlin.cli("pair", "takeover", "db", "--force")
         new = sites.new_machine("paris")
         await new.join(await issue_token(berlin, "paris"))
         assert secret != (berlin.state / "secrets/admin.chap").read_bytes()
@@ -223,7 +223,7 @@ async def test_replica_that_is_offline_when_its_machine_learns_of_the_replacemen
         berlin, old = sites.berlin, sites.paris
         await old.manage("volume add", name="db", size="1MiB", mode="active/passive")
         await old.stop()
-        await berlin.cli("takeover", "db", "--force", "--yes-i-know", "db")
+        await berlin.cli("pair", "takeover", "db", "--force")
         await sites.new_machine("paris").join(await issue_token(berlin, "paris"))
         (file,) = old.state.glob("**/db.img")
         moved = file.rename(tmp_path / "unmounted")
@@ -396,7 +396,7 @@ async def test_host_from_before_a_restore_is_stale_at_a_site_that_has_forgotten_
     await paris.start()
     await sites.linked()
     if has_backup:
-        await berlin.cli("resync", "shop", "--good", "p", "--wait")
+        await berlin.cli("pair", "resync", "shop", "--from", "berlin", "--force", "--wait")
     await until_protected(berlin, paris)
     with closing(await log_in(paris, berlin)) as session:
         assert sense_of(await execute(session, write_cdb(0, 1), b"y" * 512)) == (5, 0x2500)

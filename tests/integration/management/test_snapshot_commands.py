@@ -128,7 +128,7 @@ async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(
     await sites.linked()
     assert await try_write(paris) == NOT_READY
     assert await try_write(berlin) is not None
-    assert (await berlin.cli("resync", "shop", "--good", "p")).status != 0
+    assert (await berlin.cli("pair", "resync", "shop", "--from", "berlin", "--force")).status != 0
     assert [each["state"] for each in (await berlin.manage("snapshot list"))["snapshots"]] == ["restoring"]
     assert "the restore of a snapshot has not finished" in (await paris.cli("health")).output
     assert (contents(paris, "logs"), contents(berlin, "db")) == (b"bbb", b"bbb")
@@ -137,7 +137,7 @@ async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(
     await until_protected(sites)
     assert {contents(site, name) for site in (berlin, paris) for name in ("db", "logs")} == {b"aaa"}
     assert "snapshot resync-image of shop: created" in berlin.log
-    assert (await paris.cli("verify", "shop", "--wait")).status == 0
+    assert (await paris.cli("volume", "verify", "shop")).status == 0
     assert await list_wwids(berlin) == await list_wwids(paris) and len({*wwids, *await list_wwids(paris)}) == 4
     assert "snapshot restore shop (snapshot one) by" in (await berlin.cli("events", "shop")).output
 
@@ -172,7 +172,7 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
     with pytest.raises(UserError, match="the data of db, logs is replaced with that of paris"):
         await berlin.manage("snapshot delete", name="shop", snapshot="two")
     await berlin.manage("snapshot delete", name="shop", snapshot="two", force=True)
-    assert (await berlin.cli("wait", "shop", "pair")).status == 0
+    assert (await berlin.cli("pair", "wait", "shop")).status == 0
     assert (contents(berlin, "db"), await list_wwids(berlin)) == (b"aaa", wwids)
 
 
@@ -180,7 +180,7 @@ async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSi
     berlin = sites.berlin
     await berlin.manage("volume add", name="shop", size="8M", mode="active/passive", quorum=True)
     if (await berlin.status(0)).state is PairState.PAIR:
-        await berlin.cli("split", "shop")
+        await berlin.cli("pair", "split", "shop")
     await berlin.manage("snapshot create", name="shop", snapshot="one")
     epoch = (await berlin.status(0)).epoch
     result = await berlin.manage("snapshot restore", name="shop", snapshot="one", force=True)
@@ -217,11 +217,11 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
         with pytest.raises(UserError, match=expected):
             await berlin.manage(f"snapshot {verb}", **{"name": "shop", "snapshot": "one"} | arguments)
 
-    assert (await berlin.cli("split", "-d", "db", "-rw")).status == 0
+    assert (await berlin.cli("pair", "split", "db", "--writable")).status == 0
     with pytest.raises(UserError, match="pair db was suspended without pair logs"):
         await paris.manage("snapshot create", name="shop", snapshot="two")
     assert "pair db is suspended" in (await paris.manage("snapshot create", name="db", snapshot="two"))["notes"][0]
-    with pytest.raises(UserError, match="has a writable S-VOL, whose changes would be lost"):
+    with pytest.raises(UserError, match="has a writable secondary, whose changes would be lost"):
         await restore(berlin, "one")
     listed = (await berlin.cli("snapshot", "list", "shop")).output.splitlines()
     assert [line.split()[:3] for line in listed[1:]] == [["shop", "one", "berlin"], ["db", "two", "paris"]]

@@ -199,7 +199,7 @@ def test_split_pair_is_restored_at_its_p_vol_and_resyncs_when_the_link_returns(
     b.thread.run(create_snapshot(b.array, "data", "one"))
     take_snapshot(a, lun=1)
     request(a, PairVerb.SPLIT)
-    with pytest.raises(UserError, match="is suspended, and this site has its S-VOL; first resync it"):
+    with pytest.raises(UserError, match="is suspended, and this site has its secondary; first resync it"):
         restore(b)
     array_pair.cut_link()
     restore(a)

@@ -92,7 +92,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
         erased = await remove(a, name, erase=True, force=True)
         assert not any(Path(site["file"]).exists() for site in erased["sites"])
     assert await list_volumes(a) == await list_volumes(b) == {} and all(file.exists() for file in kept)
-    assert (await local_cli(a.state, "array")).status == 0
+    assert (await local_cli(a.state, "status", "-v")).status == 0
 
 
 @pytest.mark.slow
@@ -152,7 +152,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
 
     assert (await add(b, "plain", mode="active/passive", fence="data"))["warning"] == ""
     assert (await b.write((await list_volumes(b))["plain"]["lun"], 0, DATA)).status == 0
-    assert (await local_cli(b.state, "delete", "plain")).status == 0
+    assert (await local_cli(b.state, "cci", "pairsplit", "-S", "plain")).status == 0
     for array in (a, b):
         drop_in = DropInStore(array.state).read_all()["volume-plain"]
         drop_in["volumes"][0]["pending"] = "create"  # the mark does not prove that the volume is empty

@@ -196,7 +196,7 @@ async def test_pair_in_split_brain_is_not_grown(tmp_path: Path) -> None:
         await arrays.create()
         await arrays.cut()
         await write(a, 0, 0, DATA)
-        await local_cli(b.state, "takeover", "db", "--force", "--yes-i-know", "db")
+        await local_cli(b.state, "pair", "takeover", "db", "--force")
         await write(b, 0, 0, DATA)
         await arrays.restore_link()
 

@@ -135,12 +135,12 @@ async def test_hung_reload_does_not_block_other_commands(site: Site, monkeypatch
 async def test_volume_that_is_also_hand_written_is_not_erased(site: Site) -> None:
     original = site.text
     site.text += '[[volumes]]\nname = "db"\nsize = "1MiB"\nfile = "db.img"\n'
-    await site.run("reload")
+    await site.run("config reload")
     with pytest.raises(UserError, match=r"also in site\.toml"):
         await site.run("volume remove", name="db", erase=True)
     assert (site.state / "db.img").stat().st_size == MIB
     site.text = original
-    await site.run("reload")
+    await site.run("config reload")
     await site.run("volume remove", name="db", erase=True)
     assert not (site.state / "db.img").exists()
 
@@ -168,7 +168,7 @@ async def test_command_does_not_apply_an_unfinished_edit(site: Site) -> None:
     await site.run("volume add", name="log", size="1M")
     await site.run("host add", name=HOST, volumes=["log"])
     assert set(site.array.volumes) == {"old", "db", "log"}
-    assert (await site.run("reload"))["changes"] == ["volume edited: added"]
+    assert (await site.run("config reload"))["changes"] == ["volume edited: added"]
 
 
 async def test_dead_host_loses_its_registration_only_with_force_and_a_later_volume_has_no_hosts(site: Site) -> None:
@@ -219,17 +219,17 @@ async def test_reload_does_not_wait_for_the_command_lock_and_logs_a_refusal_as_a
 ) -> None:
     """``systemctl reload`` runs this command."""
     async with site.context.this_site(), asyncio.timeout(30):
-        assert (await site.run("reload"))["changes"] == []
+        assert (await site.run("config reload"))["changes"] == []
         site.text += "typo = 1\n"
         with pytest.raises(UserError, match="typo"):
-            await site.run("reload")
+            await site.run("config reload")
     assert [each.levelname for each in caplog.records if "not reloaded" in each.message] == ["ERROR"]
 
 
 async def test_new_volume_inherits_the_hosts_of_a_deleted_namesake_only_with_force(site: Site) -> None:
     await site.run("host add", name=HOST, volumes=["old"])
     site.text = site.text.partition("[[volumes]]")[0]
-    await site.run("reload")
+    await site.run("config reload")
     with pytest.raises(UserError, match=f"{HOST} gets access to the data of old"):
         await site.run("volume add", name="old", size="1M")
     await site.run("volume add", name="old", size="1M", force=True)
@@ -259,7 +259,7 @@ async def test_offline_volume_lends_its_wwid_to_no_other(site: Site) -> None:
         await site.run("volume add", name="copy", size="1M", file=str(plain), wwid=wwid)
     site.text += f'[[volumes]]\nname = "copy"\nlun = 2\nldev = 9\nfile = "{copy}"\n'
     with pytest.raises(UserError, match="same volume ID as volume db"):
-        await site.run("reload")
+        await site.run("config reload")
 
 
 async def test_copy_of_another_volume_cannot_be_accepted(site: Site) -> None:

@@ -249,7 +249,7 @@ async def test_forced_delete_of_a_group_with_one_split_brain_reports_each_pair(t
         await arrays.cut()
         for array, result in ((b, TakeoverResult.SVOL), (a, TakeoverResult.PVOL_PSUE)):
             await array.until(1, PairState.PSUE)
-            status, _, error = await cli(array.port, "takeover", "data1", "--force", "--yes-i-know", "data1")
+            status, _, error = await cli(array.port, "cci", "horctakeover", "data1", "--force", "--yes-i-know", "data1")
             assert status == result
             assert ("any later writes on that array are missing here" in error) == (array is b)
         await a.write(1, 0, bytes(512))
@@ -258,7 +258,7 @@ async def test_forced_delete_of_a_group_with_one_split_brain_reports_each_pair(t
         for array in (a, b):
             await array.until_linked(0)
         assert not (await a.status(1)).flags & StatusFlag.LINK_UP
-        assert await cli(a.port, "delete", "-g", "g", "--force") == (
+        assert await cli(a.port, "cci", "pairsplit", "-S", "-g", "g", "--force") == (
             0,
             "data0: not paired\ndata1: not paired\n",
             "pairvol: delete data0: deleted on both arrays\n"

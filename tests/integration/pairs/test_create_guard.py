@@ -18,7 +18,7 @@ async def test_create_refuses_a_target_with_data_or_hosts(tmp_path: Path) -> Non
         a, b = arrays.a, arrays.b
 
         async def refusal(port: int, *arguments: str) -> str:
-            status, _, error = await cli(port, "create", *arguments)
+            status, _, error = await cli(port, "cci", "paircreate", *arguments)
             assert status == 228
             return error
 
@@ -31,6 +31,8 @@ async def test_create_refuses_a_target_with_data_or_hosts(tmp_path: Path) -> Non
         assert "to discard that data, add --overwrite" in await refusal(a.port, "db")
         assert (await a.status(0)).state is PairState.SMPL
 
-        assert (await cli(a.port, "create", "log"))[0] == 0, "a session that has not used the volume is no obstacle"
-        assert (await cli(a.port, "create", "data", "--overwrite", "--wait"))[0] == 0
+        assert (await cli(a.port, "cci", "paircreate", "log"))[0] == 0, (
+            "a session that has not used the volume is no obstacle"
+        )
+        assert (await cli(a.port, "cci", "paircreate", "data", "--overwrite", "--wait"))[0] == 0
         assert arrays.equal(1) and a.file("data")[7 * BLOCK : 8 * BLOCK] == RECORD

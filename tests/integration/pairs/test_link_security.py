@@ -70,7 +70,7 @@ async def test_certificate_mismatch_is_reported_by_both_arrays(tmp_path: Path) -
             assert StatusFlag.LINK_UP not in (await array.status(0)).flags
             assert array.log.count("refused: ") == 1 and "Traceback" not in array.log
             assert reason in (await cli(array.port, "status"))[1]
-        assert reason in (await cli(a.port, "create", "data"))[2]
+        assert reason in (await cli(a.port, "cci", "paircreate", "data"))[2]
     finally:
         await a.stop()
         await b.stop()

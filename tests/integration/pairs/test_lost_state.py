@@ -50,35 +50,36 @@ async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_d
 @pytest.mark.parametrize("lost_site", ["a", "b"])
 async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: Path, lost_site: str) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
-        lost, survivor, good = (arrays.a, arrays.b, "s") if lost_site == "a" else (arrays.b, arrays.a, "p")
+        lost, survivor, source = (arrays.a, arrays.b, "30096") if lost_site == "a" else (arrays.b, arrays.a, "30095")
+        resync = "pair", "resync", "data", "--from", source, "--force"
         await arrays.create()
         await arrays.a.write(0, 7, RECORD)
         await register_and_reserve(survivor)
         before = await equal_tables(arrays), await read_wwid(survivor)
         await lost.kill()
-        assert (await cli(survivor.port, "resync", "data", "--good", good))[0] != 0
+        assert (await cli(survivor.port, *resync))[0] != 0
         shutil.rmtree(lost.state)
         await lost.start()
         assert sense_of(await lost.read(0, 7)) == NEEDS_OPERATOR
 
         async def is_advised() -> bool:
-            return f"pairvol pair resync data --good {good}" in (await cli(survivor.port, "status"))[1]
+            return " ".join(("pairvol", *resync)) in (await cli(survivor.port, "status"))[1]
 
         await wait_until(is_advised, what="the command in the status")
-        assert (await cli(survivor.port, "resync", "data", "--good", good, "--wait"))[0] == 0
+        assert (await cli(survivor.port, *resync, "--wait"))[0] == 0
         await arrays.mirroring()
         assert (await lost.read(0, 7)).data_in == RECORD, "a session that never read the interim WWID continues"
         assert (await equal_tables(arrays), await read_wwid(lost)) == before
 
 
 @pytest.mark.slow
-async def test_superseded_survivor_needs_force_and_does_not_retire_the_peer_without_it(tmp_path: Path) -> None:
+async def test_superseded_survivor_needs_incomplete_and_does_not_retire_the_peer_without_it(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         a, b = arrays.a, arrays.b
         await arrays.create()
         await arrays.cut()
         await a.write(0, 7, bytes(BLOCK))
-        await cli(b.port, "takeover", "data", "--force", "--yes-i-know", "data")
+        await cli(b.port, "cci", "horctakeover", "data", "--force", "--yes-i-know", "data")
         await b.write(0, 7, RECORD)
         await arrays.restore_link()
 
@@ -86,14 +87,17 @@ async def test_superseded_survivor_needs_force_and_does_not_retire_the_peer_with
             return text in (await cli(a.port, "status"))[1]
 
         await wait_until(
-            lambda: has_status("pairvol pair resync data --good p\n"), what="the advice after the handshake"
+            lambda: has_status("pairvol pair resync data --from 30096 --force\n"), what="the advice after the handshake"
         )
         await b.stop()
         unmounted = b.state.rename(tmp_path / "unmounted")
         await b.start()
-        await wait_until(lambda: has_status("pairvol pair resync data --good s --force"), what="the advice to rebuild")
-        status, _, error = await cli(a.port, "resync", "data", "--good", "s")
-        assert status != 0 and "--force" in error
+        await wait_until(
+            lambda: has_status("pairvol pair resync data --from 30095 --incomplete --force"),
+            what="the advice to rebuild",
+        )
+        status, _, error = await cli(a.port, "pair", "resync", "data", "--from", "30095", "--force")
+        assert status == 2 and "--incomplete" in error
         await b.stop()
         shutil.rmtree(b.state)
         unmounted.rename(b.state)
@@ -107,12 +111,12 @@ async def test_wait_fails_if_the_link_is_lost_and_forced_delete_names_what_it_dr
     async with pair_of_arrays(tmp_path, PairSpec("data", copy_rate="64KiB")) as arrays:
         await arrays.a.write(0, 0, b"x" * (1 << 20))
         await arrays.a.write(0, 2048, b"x" * (1 << 20))
-        create = asyncio.create_task(cli(arrays.a.port, "create", "data", "--wait"))
+        create = asyncio.create_task(cli(arrays.a.port, "cci", "paircreate", "data", "--wait"))
         await arrays.a.until(0, PairState.COPY)
         await arrays.cut()
         assert (await create)[0] == 234
         await register_and_reserve(arrays.a)
-        status, _, error = await cli(arrays.a.port, "delete", "data", "--force")
+        status, _, error = await cli(arrays.a.port, "cci", "pairsplit", "-S", "data", "--force")
         assert status == 0 and "dropped the reservation state" in error
 
 

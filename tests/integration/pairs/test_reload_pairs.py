@@ -84,7 +84,7 @@ async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArra
         ((VOLUME.format(1), PAIR), "size = 1048576, but pair later (PAIR) was created with 2097152"),
         (
             (VOLUME.format(2), PAIR, 'fence = "data"\n'),
-            "pair later is in state PAIR, so its settings and its group cannot change",
+            "pair later is in sync, so its settings and its group cannot change",
         ),
     ):
         assert why in await reload(a, *sections)

@@ -86,7 +86,7 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
             with pytest.raises(UserError, match=r"nothing was changed.*snapshots at .*: before; .*only one replica"):
                 await replace(b, a)
             for site in (a, b):
-                assert (await replace(b, site, force=True))["state"] == "PAIR"
+                assert (await replace(b, site, force=True))["state"] == "in sync"
                 await arrays.mirroring(1)
         assert (await equal_tables(arrays), await read_wwid(a)) == before and await read_wwid(b) == before[1]
         new = [(array.state / "data.2.img").read_bytes() for array in (a, b)]
@@ -123,7 +123,7 @@ async def test_p_vol_that_is_rebuilt_from_a_stale_s_vol_gets_a_new_wwid(tmp_path
             await wait_until(lambda: "is up" in a.log.rpartition("is missing")[2], what="the link")
         with pytest.raises(UserError, match="get older data, under a new WWID"):
             await replace(a, a)
-        assert (await replace(a, a, force=True))["state"] == "PAIR"
+        assert (await replace(a, a, force=True))["state"] == "in sync"
         assert is_offline or sense_of(await a.write(0, 8, RECORD)) == (5, 0x2500)
         assert await read_wwid(a) == await read_wwid(b) != old
 
@@ -147,7 +147,7 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
             with pytest.raises(UserError, match=message):
                 await replace(at, site, **options)
         assert (await b.status(0)).state is PairState.PSUS and not list(tmp_path.rglob("data.2.img"))
-        arguments = "volume", "replace", "data", "--site", SERIALS["b"], "--file", str(file), "--force"
+        arguments = "volume", "move", "data", "--site", SERIALS["b"], "--file", str(file), "--force"
         assert "data.vol is no longer used, and was not erased" in (await local_cli(b.state, *arguments)).output
         await b.stop()
         await b.start()
@@ -193,7 +193,7 @@ async def test_stalled_disk_is_replaced_while_its_io_hangs(
         with frozen(require_tool("fsfreeze"), disk):
             stuck = asyncio.create_task(write(a, 0, 64, PAGE))
             await (stuck if is_stretched else asyncio.wait([stuck], timeout=0.5))
-            assert (await replace(b, a if hung == "a" else b, force=not is_stretched))["state"] == "PAIR"
+            assert (await replace(b, a if hung == "a" else b, force=not is_stretched))["state"] == "in sync"
             await write(a, 0, 8, RECORD)
         await stuck
         await write(a, 0, 9, RECORD)
@@ -220,7 +220,7 @@ async def test_disk_that_hangs_during_a_restore_is_replaced(
                 manage(a.state, "snapshot restore", name="data", snapshot="empty", force=True)
             )
             await wait_until(lambda: "valid -> restoring" in a.log, what="the restore")
-            assert (await replace(a, a, force=True))["state"] == "PAIR"
+            assert (await replace(a, a, force=True))["state"] == "in sync"
             with pytest.raises(UserError, match="its disk hangs, and was replaced"):
                 await restore
         await arrays.mirroring()
@@ -242,6 +242,6 @@ async def test_repeated_command_completes_after_a_kill(arrays: PairOfArrays, tmp
         await arrays.linked()
         with suppress(PairvolError):
             await command
-        assert (await replace(site, site, file=file, force=True))["state"] == "PAIR"
+        assert (await replace(site, site, file=file, force=True))["state"] == "in sync"
         await arrays.mirroring()
         assert RECORD in Path(file).read_bytes()

@@ -147,13 +147,11 @@ async def test_invalid_arguments_give_a_one_line_error(tmp_path: Path) -> None:
             in_use = ["--array", f"127.0.0.1:{port}", "--listen", f"127.0.0.1:{unused_port}"]
             assert await run(*command, *in_use) == (
                 2,
-                f"pairvol shim: --listen 127.0.0.1:{unused_port}: Address already in use\n",
+                f"pairvol: --listen 127.0.0.1:{unused_port}: Address already in use\n",
             )
     status, output = await run(*command, "--array", f"127.0.0.1:{unused_port}", "--listen", "127.0.0.1:0")
     assert status == 2
-    assert (
-        output.startswith(f"pairvol shim: --array 127.0.0.1:{unused_port}: cannot connect") and output.count("\n") == 1
-    )
+    assert output.startswith(f"pairvol: --array 127.0.0.1:{unused_port}: cannot connect") and output.count("\n") == 1
     for wrong in (["--array", "somewhere"], ["--deadline", "0"], ["--broker", "http://h"], ["--name", "a/b"]):
         status, output = await run(*command, *wrong)
         assert status == 2

@@ -208,7 +208,7 @@ def test_held_write_completes_when_it_is_released_late(
 
 
 def test_cli_moves_the_p_vol_and_with_it_the_winner(pair: StretchedPair) -> None:
-    assert cli(["-a", pair.b.url, "takeover", "data"]) == 1  # CCI's exit status for a swap takeover
+    assert cli(["-a", pair.b.url, "pair", "swap", "data"]) == 0
     pair.wait_until_protected()
     pair.link.cut()
     assert pair.wait_for_failover() is pair.b

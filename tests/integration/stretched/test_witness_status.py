@@ -22,7 +22,7 @@ from target.replication.witness.registers import Endpoint, NoWitness
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 
-FORCED_TAKEOVER = "takeover", "data0", "--force", "--yes-i-know", "data0"
+FORCED_TAKEOVER = "cci", "horctakeover", "data0", "--force", "--yes-i-know", "data0"
 
 
 @asynccontextmanager
@@ -75,12 +75,12 @@ async def test_lost_path_to_the_witness_ends_the_protection_at_both_arrays(tmp_p
     async with WitnessProcess(tmp_path) as witness:
         options = f"--http=127.0.0.1:{web_port}"
         async with stretched(tmp_path, witness.urls, Arbiter.WITNESS, options) as arrays:
-            assert (await cli(arrays.b.port, "wait", "data0", "protected"))[0] == 0
+            assert (await cli(arrays.b.port, "pair", "wait", "data0", "protected"))[0] == 0
             assert 'pairvol_pair_protected{pair="data0"} 1.0' in await read_metrics()
             witness.paths[1].cut(CutMode.RESET)
             await until_status_contains(arrays.a, "the loss of a site; array 30096 cannot use the witness")
-            status, _, error = await cli(arrays.b.port, "wait", "data0", "protected", "--timeout", "0")
-            assert status == 3 and "this array cannot use the witness" in error
+            status, _, error = await cli(arrays.b.port, "pair", "wait", "data0", "protected", "--timeout", "0")
+            assert status == 1 and "this array cannot use the witness" in error
             metrics = await read_metrics()
             assert 'pairvol_pair_protected{pair="data0"} 0.0' in metrics and "pairvol_witness_usable 0.0" in metrics
             assert f'pairvol_witness_endpoint_up{{endpoint="{witness.urls[1]}"}} 0.0' in metrics

@@ -9,6 +9,7 @@ from initiator_shim.pair_control.display import PairUnit
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.cli.arguments import parse_arguments
+from target.cli.connection import select_array
 
 OWN = PairStatus(
     PairRole.P_VOL, PairState.PSUS, FenceLevel.NEVER, StatusFlag.LINK_UP | StatusFlag.CONFIGURED, 97, 2, 70, 71,
@@ -39,11 +40,11 @@ def test_common_cci_command_line_is_accepted(line: str) -> None:
 def test_cci_instance_number_selects_the_array(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PAIRVOL_ARRAY_0", "iscsi://192.0.2.1")
     monkeypatch.setenv("PAIRVOL_ARRAY", "iscsi://192.0.2.9")
-    assert parse_arguments(["-IH0"], "pairdisplay").array == "iscsi://192.0.2.1"
-    assert parse_arguments([], "pairdisplay").array == "iscsi://192.0.2.9"
+    assert select_array(parse_arguments(["-IH0"], "pairdisplay")) == "iscsi://192.0.2.1"
+    assert select_array(parse_arguments([], "pairdisplay")) == "iscsi://192.0.2.9"
     monkeypatch.setenv("HORCMINST", "0")
-    assert parse_arguments([], "pairdisplay").array == "iscsi://192.0.2.1"
-    assert parse_arguments(["-a", "iscsi://192.0.2.7"], "pairdisplay").array == "iscsi://192.0.2.7"
+    assert select_array(parse_arguments([], "pairdisplay")) == "iscsi://192.0.2.1"
+    assert select_array(parse_arguments(["-a", "iscsi://192.0.2.7"], "pairdisplay")) == "iscsi://192.0.2.7"
 
 
 def test_cli_table_has_space_separated_cci_columns() -> None:

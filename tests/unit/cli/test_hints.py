@@ -23,7 +23,7 @@ def accepted(record: PairRecord, side: Side, *, force: bool) -> bool:
     return True
 
 
-async def test_suggested_resync_is_accepted_and_uses_force_only_if_required() -> None:
+async def test_suggested_resync_is_accepted_and_uses_incomplete_only_if_required() -> None:
     async with Pair() as pair:
         await pair.mirror()
         original = pair.a.replica.record
@@ -36,8 +36,8 @@ async def test_suggested_resync_is_accepted_and_uses_force_only_if_required() ->
             for site in (pair.a, pair.b):
                 site.replica.set_record(record)
                 hint = resync_hint(site.control.status())
-                named = {{"p": Side.P_VOL, "s": Side.S_VOL}[side] for side in re.findall("--good ([ps])", hint)}
-                assert ("--force" in hint) is not bool(unforced), (record, hint)
+                named = {{P: Side.P_VOL, S: Side.S_VOL}[source] for source in re.findall(r"--from (\d+)", hint)}
+                assert ("--incomplete" in hint) is not bool(unforced), (record, hint)
                 assert named == unforced or (not unforced and all(accepted(record, side, force=True) for side in named))
         for site in (pair.a, pair.b):
             site.replica.set_record(original)

@@ -104,8 +104,8 @@ async def test_already_deleted_pair_is_ignored() -> None:
 @pytest.mark.parametrize(
     ("other_flag", "command"),
     [
-        (StatusFlag.NONE, "pairvol pair resync --good s shop"),
-        (StatusFlag.PEER_DISK_FAILED, "pairvol pair resync --good s data1"),
+        (StatusFlag.NONE, "pairvol pair resync shop --from 30096 --force"),
+        (StatusFlag.PEER_DISK_FAILED, "pairvol pair resync data1 --from 30096 --force"),
     ],
 )
 async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag: StatusFlag, command: str) -> None:
@@ -117,7 +117,7 @@ async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag
     lines: list[str] = []
     resync = PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)
     await change_pairs(FakeArray({0: Refusal.STALE}), units, resync, 5.0, Reporter("resync", lines.append, is_cci=True))
-    assert lines[0].endswith(f"only the S-VOL at array 30096 is a valid source; run {command}")
+    assert lines[0].endswith(f"only array 30096 is a valid source; run {command}")
 
 
 @pytest.mark.parametrize(("refusals", "exit_status"), [({}, 2), ({1: Refusal.STALE}, 225)])
@@ -138,12 +138,11 @@ def test_read_only_rule_is_explained_in_words() -> None:
     assert "access rule is read-only; remove" in str(PairRefused(2, SenseData(7, 0x2700)))
 
 
-@pytest.mark.parametrize(
-    ("name", "guess"), [("dta1", "did you mean data1?"), ("db", "volume db belongs to pair data1")]
-)
-def test_unknown_name_gets_a_suggestion(name: str, guess: str) -> None:
-    with pytest.raises(UserError, match=re.escape(guess)):
-        select_by_name([PairUnit(0, replace(P_VOL, pair_name="data1", volume_name="db"))], name)
+def test_volume_name_selects_its_pair_and_an_unknown_name_gets_a_suggestion() -> None:
+    units = [PairUnit(0, replace(P_VOL, pair_name="data1", volume_name="db"))]
+    assert select_by_name(units, "db") == units
+    with pytest.raises(UserError, match=re.escape("did you mean data1?")):
+        select_by_name(units, "dta1")
 
 
 class ManyPairs:

@@ -1,7 +1,9 @@
 """pairvol's argument parsing, output and exit codes, tested without an array."""
 
+import argparse
 import io
 import json
+import re
 import socket
 import threading
 from dataclasses import replace
@@ -42,12 +44,13 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState, mark_shared_names
-from target.cli.arguments import argument_parser, parse_arguments
+from target.cli.arguments import parse_arguments
+from target.cli.client import ClientCommand
 from target.cli.commands.cci.pairs import build_pair_command
+from target.cli.connection import select_array
 from target.cli.main import main
 from target.cli.pair_steps import parse_owner
 from target.cli.table import load_commands
-from target.management.table import COMMANDS as ARRAY_COMMANDS
 from tests.support.health import LINKED, P_VOL, health_text, suggested_commands
 
 OWNER = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))
@@ -122,7 +125,7 @@ REFUSALS_WITHOUT_HINT = (
 """Refusals without a hint: their text is sufficient, or the operator has nothing to do."""
 
 
-def test_hint_names_the_good_option_if_a_resync_source_is_required() -> None:
+def test_hint_names_the_from_option_if_a_resync_source_is_required() -> None:
     for refusal in (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN):
         assert refusal_hint("resync", refusal, P_VOL) == refusal_hint("split", refusal, P_VOL) == f"; run {RESYNC}"
     assert "the P-VOL's array" in refusal_hint("resync", Refusal.IS_S_VOL, S_VOL)
@@ -131,7 +134,7 @@ def test_hint_names_the_good_option_if_a_resync_source_is_required() -> None:
 
 @pytest.mark.parametrize("verb", ["resync", "split", "verify"])
 def test_resync_hint_mentions_that_the_link_is_down(verb: str) -> None:
-    """While the link is down, a resync with --good would also be rejected."""
+    """While the link is down, a resync with --from would also be rejected."""
     advice = ", once array 30096 is reachable: the link to it is down"
     hint = refusal_hint(verb, Refusal.SUSPENDED_BY_ERROR, DISCONNECTED)
     assert RESYNC in hint and hint.endswith(advice)
@@ -148,7 +151,7 @@ def test_hint_names_the_complete_replica_after_an_interrupted_copy() -> None:
         hint = refusal_hint("resync", refusal, INTERRUPTED_COPY)
         assert hint == ONLY_S_VOL
     assert "specify the resync source" not in Refusal.INCONSISTENT.text
-    assert suggested_commands(INTERRUPTED_COPY) == ["pairvol pair resync quorum0 --good s"]
+    assert suggested_commands(INTERRUPTED_COPY) == EITHER[1:]
 
 
 @pytest.mark.parametrize(
@@ -165,7 +168,7 @@ def test_rolled_back_replica_is_reported_with_the_resync_command(
 ) -> None:
     unit = PairUnit(1, replace(status, flags=status.flags | flag))
     assert f"rolled back: array {serial} has an earlier state" in health_text(unit.status)
-    assert suggested_commands(unit.status) == [f"pairvol pair resync quorum0 --good {side}"]
+    assert suggested_commands(unit.status) == [EITHER["ps".index(side)]]
     assert as_json(unit)["good_side"] == side
 
 
@@ -179,7 +182,7 @@ def test_every_other_refusal_has_a_well_formed_hint(refusal: Refusal, verb: str)
 def test_takeover_in_psue_explains_how_to_specify_the_resync_source() -> None:
     with pytest.raises(TakeoverImpossible) as error:
         plan_takeover(replace(P_VOL, state=PairState.PSUE), force=False)
-    assert str(error.value).endswith(f"specify the resync source; run {RESYNC}")
+    assert str(error.value).endswith(f"a resync needs a source; run {RESYNC}")
 
 
 def test_status_reported_by_the_peer_overrides_the_inferred_status() -> None:
@@ -225,10 +228,13 @@ def test_json_output_contains_pair_owner_and_peer() -> None:
 
 
 def test_name_selects_a_pair_or_a_group() -> None:
-    units = [PairUnit(lun, replace(P_VOL, pair_name=f"p{lun}", group_name="g")) for lun in (0, 1)]
+    units = [
+        PairUnit(lun, replace(P_VOL, pair_name=f"p{lun}", volume_name=f"v{lun}", group_name="g")) for lun in (0, 1)
+    ]
     assert select_by_name(units, "p1") == [units[1]]
+    assert select_by_name(units, "v0") == [units[0]]
     assert select_by_name(units, "g") == units
-    with pytest.raises(UserError, match="p0, p1"):
+    with pytest.raises(UserError, match="v0, v1"):
         select_by_name(units, "other")
 
 
@@ -237,7 +243,8 @@ def test_group_that_is_named_after_its_pair_is_selected_whole_and_advice_selects
     assert mark_shared_names(statuses[:1])[0].selector == "db"
     units = [PairUnit(lun, status) for lun, status in enumerate(mark_shared_names(statuses))]
     assert select_by_name(units, "db") == units
-    assert refusal_hint("split", Refusal.ALREADY_SUSPENDED, units[0].status).endswith("pairvol pair resync -d db")
+    assert select_by_name(units, "db", is_single=True) == units[:1]
+    assert refusal_hint("split", Refusal.ALREADY_SUSPENDED, units[0].status).endswith("pairvol pair resync db --single")
     assert refusal_hint("split", Refusal.ALREADY_SUSPENDED, units[0].status, "db").endswith("pairvol pair resync db")
 
 
@@ -266,19 +273,19 @@ def test_refusal_maps_to_its_cci_exit_code(refusal: Refusal | None, number: int)
 @pytest.mark.parametrize(
     ("arguments", "command"),
     [
-        ("create p", PairControlOut(PairOut.CREATE)),
+        ("paircreate p", PairControlOut(PairOut.CREATE)),
         (
-            "create p --remote-p-vol --fence status --no-copy",
+            "paircreate p --remote-p-vol --fence status --no-copy",
             PairControlOut(PairOut.CREATE, PairOption.REMOTE_P_VOL | PairOption.NO_COPY, FenceLevel.STATUS),
         ),
-        ("split p", PairControlOut(PairOut.SPLIT)),
-        ("split p -rw", PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE)),
-        ("resync p", PairControlOut(PairOut.RESYNC)),
-        ("resync p --swap", PairControlOut(PairOut.SWAP_RESYNC)),
-        ("resync p --good p", PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)),
-        ("resync p --swap --good s", PairControlOut(PairOut.SWAP_RESYNC, PairOption.GOOD_S_VOL)),
-        ("delete p", PairControlOut(PairOut.DELETE)),
-        ("delete p --force", PairControlOut(PairOut.DELETE, PairOption.FORCE)),
+        ("pairsplit p", PairControlOut(PairOut.SPLIT)),
+        ("pairsplit p -rw", PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE)),
+        ("pairresync p", PairControlOut(PairOut.RESYNC)),
+        ("pairresync p --swap", PairControlOut(PairOut.SWAP_RESYNC)),
+        ("pairresync p --good p", PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)),
+        ("pairresync p --swap --good s", PairControlOut(PairOut.SWAP_RESYNC, PairOption.GOOD_S_VOL)),
+        ("pairsplit -S p", PairControlOut(PairOut.DELETE)),
+        ("pairsplit -S p --force", PairControlOut(PairOut.DELETE, PairOption.FORCE)),
         (
             "paircreate -g g -vr -f data -nocopy",
             PairControlOut(PairOut.CREATE, PairOption.REMOTE_P_VOL | PairOption.NO_COPY, FenceLevel.DATA),
@@ -293,7 +300,7 @@ def test_refusal_maps_to_its_cci_exit_code(refusal: Refusal | None, number: int)
     ],
 )
 def test_command_line_builds_the_pair_control_command(arguments: str, command: PairControlOut) -> None:
-    assert build_pair_command(argument_parser().parse_args(arguments.split())) == command
+    assert build_pair_command(parse_arguments(["cci", *arguments.split()])) == command
 
 
 @pytest.mark.parametrize(
@@ -302,14 +309,14 @@ def test_command_line_builds_the_pair_control_command(arguments: str, command: P
         ("status", "iscsi://127.0.0.1:3260", 10.0),
         ("-a iscsi://b --timeout-seconds 2 status", "iscsi://b", 2.0),
         ("status -a iscsi://b --timeout-seconds 2", "iscsi://b", 2.0),
-        ("--timeout-seconds 2 create p --array iscsi://b", "iscsi://b", 2.0),
-        ("wait -a iscsi://b p PAIR --timeout 1", "iscsi://b", 10.0),
+        ("--timeout-seconds 2 cci paircreate p --array iscsi://b", "iscsi://b", 2.0),
+        ("pair -a iscsi://b wait p in-sync --timeout 1", "iscsi://b", 10.0),
         ("-a iscsi://a status -a iscsi://b", "iscsi://b", 10.0),
     ],
 )
 def test_global_options_are_accepted_before_or_after_the_verb(arguments: str, array: str, timeout: float) -> None:
-    given = argument_parser().parse_args(arguments.split())
-    assert (given.array, given.timeout_seconds) == (array, timeout)
+    given = parse_arguments(arguments.split())
+    assert (select_array(given), given.timeout_seconds) == (array, timeout)
 
 
 @pytest.mark.parametrize(
@@ -326,9 +333,9 @@ def test_target_states_depend_on_the_verb(verb: PairOut, reached: set[PairState]
 
 
 def test_program_name_can_select_the_verb() -> None:
-    assert parse_arguments(["-g", "g", "-S"], "/usr/bin/pairsplit").verb == "split"
-    assert parse_arguments(["pairvolchk", "p", "-ss"], "pairvol").with_state
-    assert parse_arguments(["p"], "horctakeover").verb == "takeover"
+    assert parse_arguments(["-g", "g", "-S"], "/usr/bin/pairsplit").verb == "cci pairsplit"
+    assert parse_arguments(["cci", "pairvolchk", "p", "-ss"], "pairvol").with_state
+    assert parse_arguments(["p"], "horctakeover").verb == "cci horctakeover"
     assert parse_arguments(["status"], "/opt/pairvol.py").verb == "status"
 
 
@@ -415,12 +422,12 @@ def test_only_successful_takeovers_print_an_outcome() -> None:
 
 
 RESYNC = (
-    "pairvol pair resync --good p quorum0 (keep the data of array 30095) or"
-    " pairvol pair resync --good s quorum0 (keep the data of array 30096)"
+    "pairvol pair resync quorum0 --from 30095 --force (keep the data of array 30095) or"
+    " pairvol pair resync quorum0 --from 30096 --force (keep the data of array 30096)"
 )
-ONLY_S_VOL = "; only the S-VOL at array 30096 is a valid source; run pairvol pair resync --good s quorum0"
-EITHER = ["pairvol pair resync quorum0 --good p", "pairvol pair resync quorum0 --good s"]
-EITHER_BY_FORCE = [f"{command} --force" for command in EITHER]
+ONLY_S_VOL = "; only array 30096 is a valid source; run pairvol pair resync quorum0 --from 30096 --force"
+EITHER = ["pairvol pair resync quorum0 --from 30095 --force", "pairvol pair resync quorum0 --from 30096 --force"]
+EITHER_INCOMPLETE = [command.replace("--force", "--incomplete --force") for command in EITHER]
 
 
 def test_split_brain_is_reported_with_the_data_that_each_command_keeps() -> None:
@@ -428,8 +435,8 @@ def test_split_brain_is_reported_with_the_data_that_each_command_keeps() -> None
     assert health_text(superseded).splitlines()[1:] == [
         "  quorum    SPLIT BRAIN: each replica has data that the other lacks; stop the hosts, then choose the data to"
         " keep: the other site's writes are discarded (see recovery.md#split-brain)",
-        "  To keep the data of array 30095: pairvol pair resync quorum0 --good p",
-        "  To keep the data of array 30096: pairvol pair resync quorum0 --good s",
+        "  To keep the data of array 30095: pairvol pair resync quorum0 --from 30095 --force",
+        "  To keep the data of array 30096: pairvol pair resync quorum0 --from 30096 --force",
     ]
     assert as_json(PairUnit(1, superseded))["split_brain"] is True
 
@@ -441,7 +448,7 @@ def test_failed_disk_is_reported_with_the_repairs(flag: StatusFlag, serial: str,
     lost = replace(S_VOL, flags=S_VOL.flags | flag)
     assert f"disk failed: the replica at array {serial} has lost writes" in health_text(lost)
     assert suggested_commands(lost) == [
-        f"pairvol pair resync quorum0 --good {source}",
+        EITHER["ps".index(source)],
         f"pairvol volume move quorum --site {serial}",
     ]
     assert as_json(PairUnit(1, lost))["disk_failed"] is (flag is StatusFlag.DISK_FAILED)
@@ -451,16 +458,16 @@ def test_failed_disk_is_reported_with_the_repairs(flag: StatusFlag, serial: str,
     ("flags", "commands"),
     [
         (StatusFlag.DISK_FAILED | StatusFlag.P_VOL_INCONSISTENT, EITHER[1:]),
-        (StatusFlag.DISK_FAILED | StatusFlag.S_VOL_INCONSISTENT, EITHER_BY_FORCE[:1]),
-        (StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK, EITHER_BY_FORCE),
-        (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED, EITHER_BY_FORCE),
+        (StatusFlag.DISK_FAILED | StatusFlag.S_VOL_INCONSISTENT, EITHER_INCOMPLETE[:1]),
+        (StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK, EITHER_INCOMPLETE),
+        (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED, EITHER_INCOMPLETE),
         (StatusFlag.DISK_FAILED | StatusFlag.ROLLED_BACK, EITHER[1:]),
     ],
 )
 def test_findings_for_combined_faults_agree_on_the_resync_source(flags: StatusFlag, commands: list[str]) -> None:
     suggested = suggested_commands(replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | flags))
     assert [command for command in suggested if "resync" in command] == commands
-    assert any("replace" in command for command in suggested) is ("--force" not in commands[0])
+    assert any("volume move" in command for command in suggested) is ("--incomplete" not in commands[0])
 
 
 def test_hint_names_a_valid_source_after_a_disk_failure() -> None:
@@ -468,7 +475,7 @@ def test_hint_names_a_valid_source_after_a_disk_failure() -> None:
     assert refusal_hint("resync", Refusal.STALE, lost) == ONLY_S_VOL
     incomplete = replace(lost, flags=lost.flags | StatusFlag.S_VOL_INCONSISTENT)
     for refusal in (Refusal.STALE, Refusal.INCONSISTENT):
-        assert refusal_hint("resync", refusal, incomplete).startswith("; run pairvol pair resync --good p --force q")
+        assert refusal_hint("resync", refusal, incomplete).startswith(f"; run {EITHER_INCOMPLETE[0]}")
 
 
 def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
@@ -482,10 +489,9 @@ def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
     assert recreate not in suggested_commands(superseded)
 
 
-@pytest.mark.parametrize("verb", ["delete", "split"])
-def test_help_explains_both_effects_of_a_forced_delete(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_explains_both_effects_of_a_forced_delete(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        main([verb, "--help"])
+        main(["cci", "pairsplit", "--help"])
     help_text = " ".join(capsys.readouterr().out.split())
     assert "delete even if the pair has an owner or registered hosts" in help_text
     assert "if the peer is unreachable, delete the pair on this array only" in help_text
@@ -538,18 +544,20 @@ def test_verify_result_maps_to_exit_code_and_message() -> None:
         assert verify_outcome(replace(VERIFIED, verify=state))[0] == 228
 
 
-def test_every_flag_has_help(capsys: pytest.CaptureFixture[str]) -> None:
-    parser = argument_parser()
-    (verbs,) = (action for action in parser._actions if hasattr(action, "choices") and action.dest == "verb")
-    assert isinstance(verbs.choices, dict)
-    for each in (parser, *verbs.choices.values()):
-        assert all(action.help for action in each._actions if action.dest != "verb")
+def test_every_flag_has_help() -> None:
+    for command in load_commands():
+        command.declare(parser := argparse.ArgumentParser())
+        assert all(action.help for action in parser._actions), command.name
+
+
+@pytest.mark.parametrize("verb", ["paircreate", "pairsplit", "pairresync"])
+def test_help_of_a_cci_change_lists_its_exit_statuses(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exited:
-        main(["--help"])
+        main(["cci", verb, "--help"])
     assert exited.value.code == 0
     text = capsys.readouterr().out
-    assert "  221  the array rejected the command (CCI's EX_CMDRJE, command rejected)\n" in text
-    assert "  228  the pair's state does not allow the command (EX_INVSTP, invalid state)\n" in text
+    assert "  221  the array rejected the command (EX_CMDRJE)\n" in text
+    assert "  228  the pair's state does not allow the command (EX_INVSTP)\n" in text
 
 
 @pytest.mark.parametrize(
@@ -558,67 +566,72 @@ def test_every_flag_has_help(capsys: pytest.CaptureFixture[str]) -> None:
         (["-a", "127.0.0.1:3260", "status"], "--array 127.0.0.1:3260: expected iscsi://"),
         (["-a", "iscsi://127.0.0.1:x", "status"], "the port must be a number"),
         (["-a", "iscsi://127.0.0.1:1", "status"], "cannot connect to 127.0.0.1:1"),
-        (["-a", "iscsi://127.0.0.1:1", "wait", "p", "PAIRED"], "STATE PAIRED"),
-        (["split"], "split: select the pairs with either NAME, or -g GROUP"),
-        (["split", "p", "-g", "g"], "split: select the pairs with either NAME, or -g GROUP"),
-        (["resync", "p", "-swapp"], "--peer must name the S-VOL's array"),
-        (["split", "p", "--force"], "split: --force requires -S"),
-        (["pairsplit", "-g", "g", "-rw", "--force"], "split: --force requires -S"),
-        (["resync", "p", "-swaps", "--force"], "resync: with a swap, --force requires --good"),
+        (["-a", "iscsi://127.0.0.1:1", "pair", "wait", "p", "PAIRED"], "STATE: invalid choice: 'PAIRED'"),
+        (["cci", "pairsplit"], "split: select the pairs with either NAME, or -g GROUP"),
+        (["cci", "pairsplit", "p", "-g", "g"], "split: select the pairs with either NAME, or -g GROUP"),
+        (["cci", "pairresync", "p", "-swapp"], "--peer must name the S-VOL's array"),
+        (["cci", "pairsplit", "p", "--force"], "split: --force requires -S"),
+        (["cci", "pairsplit", "-g", "g", "-rw", "--force"], "split: --force requires -S"),
+        (["cci", "pairresync", "p", "-swaps", "--force"], "resync: with a swap, --force requires --good"),
         (
-            ["takeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x10000"],
+            ["cci", "horctakeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x10000"],
             "or IQN,i,0xISID,t,",
         ),
         (
-            ["takeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x0"],
+            ["cci", "horctakeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x0"],
             "the portal group tag must be 1 or greater",
         ),
-        (["volchk"], "volchk: select the pairs with either NAME, or -g GROUP"),
-        (["-a", "iscsi://127.0.0.1:1", "volchk", "p"], "cannot connect to 127.0.0.1:1"),
-        (["evtwait", "p", "-s", "PAIRED"], "STATE PAIRED"),
-        (["takeover", "p", "--force", "--yes-i-know", "q"], "is not confirmed: 'q' is not p; nothing was changed"),
-        (["takeover", "p", "--yes-i-know", "p"], "require --force"),
-        (["takeover", "p", "--owner", "iqn.x,i,0x8"], "expected IQN"),
-        (["rate", "p", "20MBit"], "RATE: '20MBit' is not a size"),
-        (["rate", "p", "1KiB"], "RATE: 1KiB per second is too slow (use at least 64KiB, or unlimited)"),
+        (["cci", "pairvolchk"], "volchk: select the pairs with either NAME, or -g GROUP"),
+        (["-a", "iscsi://127.0.0.1:1", "cci", "pairvolchk", "p"], "cannot connect to 127.0.0.1:1"),
+        (["cci", "pairevtwait", "p", "-s", "PAIRED"], "STATE PAIRED"),
+        (
+            ["cci", "horctakeover", "p", "--force", "--yes-i-know", "q"],
+            "is not confirmed: 'q' is not p; nothing was changed",
+        ),
+        (["cci", "horctakeover", "p", "--yes-i-know", "p"], "require --force"),
+        (["cci", "horctakeover", "p", "--owner", "iqn.x,i,0x8"], "expected IQN"),
+        (["pair", "throttle", "p", "20MBit"], "RATE: '20MBit' is not a size"),
+        (["pair", "throttle", "p", "1KiB"], "RATE: 1KiB per second is too slow (use at least 64KiB, or unlimited)"),
     ],
 )
 def test_user_errors_are_one_line(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
-    exit_code_is_result = {"volchk", "evtwait", "takeover"} & set(arguments)
+    exit_code_is_result = {"pairvolchk", "pairevtwait", "horctakeover"} & set(arguments)
     assert main(arguments) == (242 if exit_code_is_result else 2)
     error = capsys.readouterr().err
     assert error.startswith("pairvol: ") and message in error and error.count("\n") == 1
 
 
 @pytest.mark.parametrize(
-    "arguments", ["volchk p --bogus", "--bogus volchk p", "evtwait p", "takeover p --timeout-seconds x"]
+    "arguments",
+    [
+        "cci pairvolchk p --bogus",
+        "--bogus=1 cci pairvolchk p",
+        "cci pairevtwait p",
+        "cci horctakeover p --timeout-seconds x",
+    ],
 )
 def test_usage_error_exits_242_if_the_exit_code_is_a_result(arguments: str, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as exited:
-        main(arguments.split())
-    assert exited.value.code == 242
-    assert capsys.readouterr().err.startswith("usage: ")
+    assert main(arguments.split()) == 242
+    assert re.fullmatch(r"pairvol: .* \(see pairvol cci \w+ --help\)\n", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize(
     ("arguments", "status"),
     [
-        ("evtwait p -s PAIR -t nan", 242),
-        ("evtwait p -s PAIR -t -1", 242),
-        ("wait p PAIR --timeout inf", 2),
-        ("watch p --interval -5", 2),
-        ("watch p --interval nan", 2),
-        ("display --timeout-seconds -3", 2),
-        ("--timeout-seconds nan takeover p", 242),
+        ("cci pairevtwait p -s PAIR -t nan", 242),
+        ("cci pairevtwait p -s PAIR -t -1", 242),
+        ("pair wait p --timeout inf", 2),
+        ("status p --watch --interval -5", 2),
+        ("status p --watch --interval nan", 2),
+        ("cci pairdisplay --timeout-seconds -3", 2),
+        ("--timeout-seconds nan cci horctakeover p", 242),
     ],
 )
 def test_negative_or_non_finite_duration_is_rejected(
     arguments: str, status: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with pytest.raises(SystemExit) as exited:
-        main(arguments.split())
-    assert exited.value.code == status
-    assert capsys.readouterr().err.endswith("is not a number of seconds, 0 or more\n")
+    assert main(arguments.split()) == status
+    assert "is not a number of seconds, 0 or more (see pairvol " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("tag", "port"), [("", 1), (",t,0x2", 2), (",t,0x00fF", 255)])
@@ -633,7 +646,7 @@ def test_owner_option_accepts_a_bare_initiator_name() -> None:
 def test_forced_takeover_prompts_for_confirmation(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    arguments = ["-a", "iscsi://127.0.0.1:1", "takeover", "-g", "g", "--force"]
+    arguments = ["-a", "iscsi://127.0.0.1:1", "cci", "horctakeover", "-g", "g", "--force"]
     for typed, outcome in (("no\n", "is not confirmed"), ("", "is not confirmed"), ("g\n", "cannot connect")):
         monkeypatch.setattr("sys.stdin", io.StringIO(typed))
         assert main(arguments) == 242
@@ -652,6 +665,13 @@ def test_closed_connection_error_names_the_array(capsys: pytest.CaptureFixture[s
 
 
 def test_every_command_that_changes_something_has_a_dry_run() -> None:
-    read_only = {"array", "curchk", "display", "evtwait", "status", "volchk", "wait", "watch"}
-    lacking = {command.name for command in load_commands() if command.dry_run is None}
-    assert lacking - set(ARRAY_COMMANDS) == read_only
+    lacking = set()
+    for command in load_commands():
+        command.declare(parser := argparse.ArgumentParser())
+        if isinstance(command, ClientCommand) and "--dry-run" not in parser._option_string_actions:
+            lacking.add(command.name)
+    assert lacking == {
+        "health", "status", "events", "pair wait", "config show", "config profile",
+        *(f"{noun} list" for noun in ("volume", "host", "snapshot", "site", "job")),
+        *(f"cci pair{verb}" for verb in ("display", "volchk", "curchk", "evtwait")),
+    }  # fmt: skip

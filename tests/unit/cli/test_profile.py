@@ -43,9 +43,9 @@ def select(command: str) -> list[str]:
     ("command", "sites"),
     [
         ("status", ["berlin", "paris"]),
-        ("resync db --profile shop", ["berlin", "paris"]),
+        ("pair resync db --profile shop", ["berlin", "paris"]),
         ("volume remove db", ["berlin"]),
-        ("takeover db -a paris", ["paris"]),
+        ("pair takeover db -a paris", ["paris"]),
         ("-a iscsi://192.0.2.7 status", ["iscsi://192.0.2.7"]),
     ],
 )
@@ -53,7 +53,18 @@ def test_command_selects_the_arrays(command: str, sites: list[str]) -> None:
     assert select(command) == sites
 
 
-@pytest.mark.parametrize("command", ["takeover db", "create db", "resync db --swap", "split db -S --force"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "pair takeover db",
+        "pair swap db",
+        "pair throttle db 1M",
+        "cci horctakeover db",
+        "cci paircreate db",
+        "cci pairresync db --swap",
+        "cci pairsplit db -S --force",
+    ],
+)
 def test_command_that_depends_on_the_site_needs_one(command: str) -> None:
     with pytest.raises(UserError, match="select one with -a berlin or -a paris"):
         select(command)

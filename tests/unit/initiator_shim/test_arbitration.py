@@ -268,7 +268,7 @@ async def test_decision_is_described_with_epoch_and_reason() -> None:
     taken = status(state=PairState.PAIR, owner=OTHER)
     lost = await decide(ScriptedArray([taken], verbs=[refused(Refusal.MIRRORING)]))
     assert describe_decision(lost, HOST, LUN) == (
-        f"RESERVE of LUN 3 by {HOST.initiator_port_name}: refused in epoch 6, because the pair is mirroring (PAIR); "
+        f"RESERVE of LUN 3 by {HOST.initiator_port_name}: refused in epoch 6, because the pair is in sync; "
         f"{OTHER.initiator_port_name} at array 30096 was the owner; if that host is down,"
         " run pairvol pair split quorum0 so"
         " that another host can win"

@@ -105,7 +105,7 @@ def test_directory_of_another_site_is_refused(run: Run, refused: Refused, init: 
     assert "belongs to site berlin" in refused(f"join paris --address 127.0.0.2 --state-dir a {token}")
     assert "which is joining" in refused("init paris --address 127.0.0.2 --state-dir b")
     assert "this token is not for" in refused(f"join paris --address 127.0.0.2 --state-dir b {foreign}")
-    assert "where you ran pairvol init" in refused("token --state-dir b")
+    assert "where you ran pairvol init" in refused("site token --state-dir b")
     Path("old").mkdir()
     Path("old/metadata.sqlite").touch()
     assert "did not set up" in refused("init rome --address 127.0.0.1 --state-dir old")

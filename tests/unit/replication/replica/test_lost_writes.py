@@ -393,7 +393,9 @@ async def test_recovery_hint_works_if_only_consistent_replica_lost_writes(
     await pair.quiet()
     for site in (pair.a, pair.b):
         (command,) = suggested_commands(site.control.status())
-        assert "disk failed" in health_text(site.control.status()) and command.endswith("--good p --force")
+        assert "disk failed" in health_text(site.control.status()) and command.endswith(
+            "--from 30095 --incomplete --force"
+        )
     for side in (Side.P_VOL, Side.S_VOL):
         assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=side)) in (Refusal.STALE, Refusal.INCONSISTENT)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)

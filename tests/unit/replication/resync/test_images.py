@@ -11,6 +11,7 @@ import pytest
 
 from initiator_shim.pair_control.display import PairUnit
 from initiator_shim.pair_control.exit_codes import EX_VOLCUR, OK
+from initiator_shim.pair_control.operations import Reporter
 from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRecord, commit_epoch
@@ -395,8 +396,8 @@ async def test_cli_waits_for_the_restore_and_reports_its_result(
         volume.fail("write")
     volume.hold("write")
     await interrupted.take_over(b)
-    exit_code = await pair_steps.wait_for_restore(Mock(), before[:1], 1, report)
-    assert re.fullmatch(r"takeover: restoring the resync image: [1-9]\d %", lines[0])
+    exit_code = await pair_steps.wait_for_restore(Mock(), before[:1], 1, Reporter("takeover", report))
+    assert re.fullmatch(r"takeover \w+: restoring the resync image: [1-9]\d %", lines[0])
     assert exit_code == (EX_VOLCUR if is_broken else OK)
     assert ("cannot restore the resync image: EIO" if is_broken else "rescan the hosts") in lines[-1]
 

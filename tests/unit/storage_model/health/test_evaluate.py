@@ -135,9 +135,11 @@ def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
 
     split = replace(MIRRORED, state=PairState.PSUS, is_stretched=False, protection=Protection.NONE)
     writable = replace(split, flags=split.flags | StatusFlag.S_VOL_WRITABLE)
-    assert first_condition(PARIS, split) == "To resume, at paris"
-    assert first_condition(PARIS, writable) == "To resume and discard all writes at berlin, at paris"
-    survivor = replace(PARIS, link=replace(LINK, is_up=False, rebuild_commands=("pairvol pair resync shop --good p",)))
+    assert first_condition(PARIS, split) == "To resume"
+    assert first_condition(PARIS, writable) == "To resume and discard all writes at berlin"
+    survivor = replace(
+        PARIS, link=replace(LINK, is_up=False, rebuild_commands=("pairvol pair resync shop --from paris --force",))
+    )
     fenced = with_volume(survivor, replace(DB, service=Service.REFUSED, is_current=False))
     assert first_condition(survivor, SUSPENDED) == "To rebuild it from paris"
     assert first_condition(fenced, SUSPENDED) == "If the data of berlin is lost, to rebuild it from paris"
@@ -208,8 +210,8 @@ def test_split_brain_has_the_only_resync_commands_of_its_group() -> None:
     lines = format_health(evaluate_health(paris, BERLIN, {"db": db, "logs": logs}, 0.0))
     assert "use the data of paris, so choosing berlin also discards what they write now" in lines[1]
     assert [line for line in lines if "pairvol" in line] == [
-        "  To keep the data of paris: pairvol pair resync shop --good p",
-        "  To keep the data of berlin: pairvol pair resync shop --good s",
+        "  To keep the data of paris: pairvol pair resync shop --from paris --force",
+        "  To keep the data of berlin: pairvol pair resync shop --from berlin --force",
     ]
 
 

@@ -12,7 +12,7 @@ from initiator_shim.chap_arguments import load_chap_credentials
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, SecretSource, check_secret_file
 from storage_model.process.secret_files import read_secret
-from target.cli.arguments import argument_parser, parse_arguments
+from target.cli.arguments import parse_arguments
 from target.configuration.credentials import load_witness
 from target.configuration.witness import parse_witness
 from target.volumes.encrypted_volume import KeyFile
@@ -87,13 +87,15 @@ def _any_secret(directory: Path) -> tuple[Path, Callable[[], object]]:
 
 def _shim(directory: Path) -> tuple[Path, Callable[[], object]]:
     path = _secret(directory)
-    return path, lambda: parse_arguments(["--chap-user", "shim", "--chap-secret-file", str(path)])
+    return path, lambda: load_chap_credentials(
+        parse_arguments(["shim", "--chap-user", "shim", "--chap-secret-file", str(path)])
+    )
 
 
 def _cli(directory: Path) -> tuple[Path, Callable[[], object]]:
     path = _secret(directory)
     arguments = ["-a", "iscsi://127.0.0.1:1", "status", "--chap-user", "ctl", "--chap-secret-file", str(path)]
-    return path, lambda: load_chap_credentials(argument_parser().parse_args(arguments))
+    return path, lambda: load_chap_credentials(parse_arguments(arguments))
 
 
 def _witness_private_key(directory: Path) -> tuple[Path, Callable[[], object]]:

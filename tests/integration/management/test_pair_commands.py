@@ -1,0 +1,253 @@
+"""``pairvol pair split``, ``resync``, ``swap``, ``takeover``, ``throttle`` and ``wait`` on two array processes."""
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.configuration import PairSpec
+from scripts.harness.processes import Completed
+from scripts.harness.waiting import wait_until
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_cdb import PairOption, PairOut
+from storage_model.protocol.pair_status import StatusFlag
+from tests.support.management import local_cli, manage
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+
+pytestmark = pytest.mark.slow
+
+LUNS = DB, LOG = 0, 1
+FIRST_LBA = {"berlin": 100, "paris": 5000}
+"""Each site writes to its own region, so that a resync has to undo the writes of one and copy those of the other."""
+SITES = tuple(FIRST_LBA)
+NEEDS_FORCE = "; to accept that, repeat it with --force\n"
+
+
+class Sites(PairOfArrays):
+    """The active/passive volumes db and log in the group db, with their primary at berlin."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, [PairSpec("db", group="db"), PairSpec("log", group="db")])
+        self.name_sites()
+
+    def at(self, site: str) -> ArrayUnderTest:
+        return {"berlin": self.a, "paris": self.b}[site]
+
+    async def run(self, site: str, line: str) -> Completed:
+        return await local_cli(self.at(site).state, "pair", *line.split())
+
+    async def succeed(self, site: str, line: str) -> str:
+        status, output, error = await self.run(site, line)
+        assert status == 0, error
+        return output
+
+    async def change_nothing(self, site: str, line: str) -> Completed:
+        """Run a command that must leave the roles, states, epochs and data of both sites as they are."""
+        before = await self._describe()
+        result = await self.run(site, line)
+        assert await self._describe() == before, result
+        return result
+
+    async def refuse(self, site: str, line: str) -> str:
+        status, output, error = await self.change_nothing(site, line)
+        assert (status, output) == (2, ""), error
+        return error
+
+    async def plan(self, site: str, line: str) -> str:
+        status, output, error = await self.change_nothing(site, f"{line} --dry-run")
+        assert status == 0, error
+        return output
+
+    async def _describe(self) -> list[object]:
+        statuses = [await array.status(lun) for array in (self.a, self.b) for lun in LUNS]
+        return [*((each.role, each.state, each.epoch) for each in statuses), self.list_writers()]
+
+    async def write(self, site: str, lun: int = DB) -> bool:
+        return (await self.at(site).write(lun, FIRST_LBA[site], site.encode().ljust(BLOCK))).status == 0
+
+    def list_writers(self) -> list[list[str]]:
+        """Return the sites whose writes are in the file of db at berlin, and in that at paris."""
+        return [[site for site in SITES if site.encode() in array.file("db")] for array in (self.a, self.b)]
+
+    async def states(self, site: str) -> list[PairState]:
+        return [(await self.at(site).status(lun)).state for lun in LUNS]
+
+    async def split_brain(self) -> None:
+        """Make paris the primary by a takeover, and let each site acknowledge a write that the other lacks."""
+        await self.cut()
+        await self.succeed("paris", "takeover db --force")
+        assert await self.write("berlin") and await self.write("paris")
+        await self.restore_link()
+
+        async def is_known() -> bool:
+            return all([StatusFlag.SPLIT_BRAIN in (await array.status(DB)).flags for array in (self.a, self.b)])
+
+        await wait_until(is_known, what="the split brain at both sites")
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[Sites]:
+    async with Sites(tmp_path) as sites:
+        await sites.a.control(DB, PairOut.CREATE, PairOption.GROUP)
+        for lun in LUNS:
+            await sites.mirroring(lun)
+        yield sites
+
+
+def both(state: str, primary: str) -> str:
+    return "".join(f"{name}: {state}; the primary site is {primary}\n" for name in ("db", "log"))
+
+
+@pytest.mark.parametrize("site", SITES)
+async def test_split_and_resync_work_at_either_site_and_can_be_repeated(sites: Sites, site: str) -> None:
+    assert "would suspend the replication of log, so that only berlin gets" in await sites.plan(site, "split db")
+    assert await sites.succeed(site, "split db") == both("split", "berlin")
+    assert (await sites.change_nothing(site, "split db")).status == 0
+    assert await sites.write("berlin") and not await sites.write("paris")
+    assert sites.list_writers() == [["berlin"], []]
+
+    assert "would resync db from berlin to paris" in await sites.plan(site, "resync db")
+    assert await sites.succeed(site, "resync db --wait") == both("in sync", "berlin")
+    assert sites.list_writers() == 2 * [["berlin"]]
+    assert (await sites.change_nothing(site, "resync db")).status == 0
+
+
+async def test_single_selects_the_volume_instead_of_its_group(sites: Sites) -> None:
+    assert await sites.succeed("paris", "split db --single") == "db: split; the primary site is berlin\n"
+    assert await sites.states("berlin") == [PairState.PSUS, PairState.PAIR]
+    assert (await sites.run("berlin", "wait db split --single -t 0")).status == 0
+    assert await sites.run("berlin", "wait db split -t 0") == (
+        1, "", "pairvol: wait db: timed out after 0 s; log is in sync\n",
+    )  # fmt: skip
+    await sites.succeed("berlin", "split db")
+    await sites.succeed("berlin", "resync db --single --wait")
+    assert await sites.states("berlin") == [PairState.PAIR, PairState.PSUS]
+
+
+@pytest.mark.parametrize("site", SITES)
+async def test_resync_discards_writes_to_the_secondary_only_with_force(sites: Sites, site: str) -> None:
+    await sites.succeed(site, "split db --writable")
+    assert await sites.write("paris")
+    error = await sites.refuse(site, "resync db")
+    assert "the writes to db that only paris has are discarded" in error and error.endswith(NEEDS_FORCE)
+    await sites.succeed(site, "resync db --force --wait")
+    assert sites.list_writers() == [[], []]
+
+
+@pytest.mark.parametrize("site", SITES)
+async def test_resync_from_the_secondary_discards_writes_to_the_primary_only_with_force(
+    sites: Sites, site: str
+) -> None:
+    await sites.succeed(site, "split db")
+    assert await sites.write("berlin")
+    assert "the writes to db that only berlin has are discarded" in await sites.refuse(site, "resync db --from paris")
+    assert await sites.succeed(site, "resync db --from paris --force --wait") == both("in sync", "berlin")
+    assert sites.list_writers() == [[], []]
+
+
+@pytest.mark.parametrize("site", SITES)
+@pytest.mark.parametrize(("source", "loser"), [SITES, SITES[::-1]])
+async def test_resync_after_a_split_brain_keeps_exactly_the_data_of_the_source(
+    sites: Sites, site: str, source: str, loser: str
+) -> None:
+    await sites.split_brain()
+    assert f"pairvol pair resync db --from {source} --force" in await sites.refuse(site, "resync db --force")
+    assert "--from rome: no such site" in await sites.refuse(site, "resync db --from rome --force")
+    loss = f"the writes to db that only {loser} has are discarded"
+    assert loss in await sites.refuse(site, f"resync db --from {source}")
+    plan = await sites.plan(site, f"resync db --from {source} --force")
+    assert f"would resync db from {source} to {loser}\n" in plan and f"LOSS: {loss}\n" in plan
+
+    await sites.succeed(site, f"resync db --from {source} --force --wait")
+    assert sites.list_writers() == 2 * [[source]] and sites.equal(DB)
+    assert await sites.states(site) == 2 * [PairState.PAIR]
+
+
+async def test_swap_moves_the_primary_without_loss_and_needs_the_peer(sites: Sites) -> None:
+    assert await sites.write("berlin")
+    status, _, error = await sites.change_nothing("berlin", "swap db")
+    assert status == 0 and "run this at paris" in error
+    assert "would make paris the primary site of db" in await sites.plan("paris", "swap db")
+    await sites.succeed("paris", "swap db")
+    assert await sites.succeed("berlin", "wait db") == both("in sync", "paris")
+    assert await sites.write("paris") and not await sites.write("berlin")
+    assert sites.list_writers() == 2 * [["berlin", "paris"]]
+
+    await sites.cut()
+    assert "paris is not connected; if it is lost, run pairvol pair takeover db" in await sites.refuse(
+        "berlin", "swap db"
+    )
+
+
+async def test_swap_does_not_discard_writes(sites: Sites) -> None:
+    await sites.succeed("berlin", "split db --writable")
+    assert await sites.write("berlin") and await sites.write("paris")
+    for line in ("swap db", "takeover db", "takeover db --incomplete", "takeover db --incomplete --force"):
+        assert "both replicas were written" in await sites.refuse("paris", line)
+
+
+async def test_takeover_needs_force_only_without_the_peer(sites: Sites) -> None:
+    await sites.succeed("paris", "takeover db")
+    assert await sites.succeed("berlin", "wait db") == both("in sync", "paris")
+    await sites.cut()
+    loss = "any writes to db that only paris has are missing at berlin"
+    error = await sites.refuse("berlin", "takeover db")
+    assert loss in error and error.endswith(NEEDS_FORCE)
+    assert f"LOSS: {loss}\n" in await sites.plan("berlin", "takeover db --force")
+    assert not await sites.write("berlin")
+    await sites.succeed("berlin", "takeover db --force")
+    assert await sites.write("berlin") and await sites.write("berlin", LOG)
+    assert (await sites.change_nothing("berlin", "takeover db")).status == 0
+
+
+async def test_superseded_replica_is_served_only_with_incomplete(sites: Sites) -> None:
+    await sites.split_brain()
+    await sites.cut()
+    assert "use --incomplete" in await sites.refuse("berlin", "takeover db --force")
+    assert (await sites.refuse("berlin", "takeover db --incomplete")).endswith(NEEDS_FORCE)
+    await sites.succeed("berlin", "takeover db --incomplete --force")
+    await sites.a.execute(DB, bytes.fromhex("120183004000"), data_in_length=64)  # a rescan, because the WWID is new
+    assert (await sites.a.status(DB)).role is PairRole.P_VOL and await sites.write("berlin")
+
+
+@pytest.mark.parametrize(("survivor", "lost"), [SITES, SITES[::-1]])
+async def test_resync_rebuilds_a_peer_that_has_lost_its_state(sites: Sites, survivor: str, lost: str) -> None:
+    assert await sites.write("berlin")
+    await sites.at(lost).kill()
+    shutil.rmtree(sites.at(lost).state)
+    await sites.at(lost).start()
+    line = f"resync db --from {survivor} --force"
+
+    async def is_advised() -> bool:
+        return f"pairvol pair {line}" in str(await manage(sites.at(survivor).state, "health"))
+
+    await wait_until(is_advised, what="the advice to rebuild")
+    await sites.refuse(survivor, f"resync db --from {lost} --force")
+    assert (await sites.refuse(survivor, line.removesuffix(" --force"))).count(NEEDS_FORCE) == 1
+    assert f"would resync db from {survivor} to {lost}" in await sites.plan(survivor, line)
+    await sites.succeed(survivor, f"{line} --wait")
+    assert sites.list_writers() == 2 * [["berlin"]] and await sites.states(survivor) == 2 * [PairState.PAIR]
+
+
+async def test_throttle_holds_a_copy_back_and_wait_reports_its_end(sites: Sites) -> None:
+    await sites.succeed("berlin", "split db")
+    for lba in range(0, 8192, 2048):
+        assert (await sites.a.write(DB, lba, b"x" * (1 << 20))).status == 0
+    assert "would set the copy rate of log to 64K" in await sites.plan("berlin", "throttle db 64K")
+    assert (await sites.a.status(DB)).copy_rate == 0
+    await sites.succeed("berlin", "throttle db 64K")
+    assert [(await sites.a.status(lun)).copy_rate for lun in LUNS] == 2 * [64 << 10]
+
+    await sites.succeed("berlin", "resync db")
+    waiting = asyncio.create_task(sites.run("paris", "wait db --json"))
+    status, _, error = await sites.run("berlin", "wait db -t 0.3")
+    assert status == 1 and "timed out after 0.3 s; db is copying" in error and not waiting.done()
+    await sites.succeed("berlin", "throttle db unlimited")
+    assert [volume["state"] for volume in (await waiting).json()] == 2 * ["in sync"] and sites.equal(DB)
+
+
+async def test_wait_for_an_impossible_state_or_an_unknown_name_is_refused(sites: Sites) -> None:
+    assert "db is not active/active, so it never becomes protected" in await sites.refuse("paris", "wait db protected")
+    assert "did you mean log?" in await sites.refuse("paris", "wait logs")

@@ -1,0 +1,57 @@
+"""``pairvol site list`` and ``site set`` on the command line."""
+
+import re
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from scripts.harness.processes import free_port
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        yield sites
+
+
+async def list_sites(site: ManagedSite) -> list[list[str]]:
+    return [re.split("  +", line) for line in (await site.cli("site", "list")).output.splitlines()[1:]]
+
+
+def row(site: ManagedSite, state: str) -> list[str]:
+    link, portal = (f"127.0.0.1:{port}" for port in (site.options.link_port, site.options.iscsi_port))
+    return [site.site, state, link, portal, site.settings["iqn"]]
+
+
+async def test_list_shows_both_sites_and_what_is_known_of_a_lost_one(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    assert await list_sites(paris) == [row(paris, "this site"), row(berlin, "connected")]
+    await paris.kill()
+    assert await list_sites(berlin) == [row(berlin, "this site"), [*row(paris, "not connected")[:3], "-", "-"]]
+
+
+async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) -> None:
+    berlin, paris = sites.berlin, sites.paris
+    before, port, link = await list_sites(berlin), free_port(), f"127.0.0.2:{free_port()}"
+    set_portal = "site", "set", "paris", "--portal", f"127.0.0.1:{port}"
+    assert (await paris.cli(*set_portal, "--dry-run")).status == 0
+    for arguments, message in (
+        ("paris", "one of the arguments --link-address --portal --trust is required"),
+        ("--portal 127.0.0.2 --link-address 127.0.0.2", "not allowed with"),
+        ("--link-address 127.0.0.2 --tag 2", "--tag requires --portal"),
+        ("paris --trust 00", "omit paris"),
+        ("paris --portal 127.0.0.2", "this is berlin, not paris"),
+        ("rome --link-address 127.0.0.2", "rome"),
+    ):
+        status, _, error = await berlin.cli("site", "set", *arguments.split())
+        assert status == 2 and message in error and error.count("\n") == 1
+    assert await list_sites(berlin) == before
+
+    assert (await paris.cli(*set_portal)).output.startswith(f"paris accepts iSCSI logins at 127.0.0.1:{port}\n")
+    socket.create_connection(("127.0.0.1", port)).close()
+    assert (await paris.cli("site", "set", "--link-address", link)).status == 0
+    assert (await berlin.cli("site", "reconnect")).status == 0
+    assert await list_sites(berlin) == [before[0], ["paris", "connected", link, f"127.0.0.1:{port}", before[1][4]]]
