@@ -43,6 +43,19 @@ _VERB_LABELS = {
     PairVerb.RELEASE: "owner's RELEASE",
 }
 _TOML_TYPES = {str: "string", int: "integer", bool: "boolean", list: "list", object: "string or list"}
+_HOST_VISIBLE_TIMEOUTS = {
+    "PEER_TIMEOUT_SECONDS": "Silence after which an array closes the link",
+    "STRETCHED_PEER_TIMEOUT_SECONDS": "The same, with active/active volumes",
+    "LINK_FLAP_SECONDS": "Delay from a link loss to the primary's tiebreak",
+    "P_VOL_HEAD_START_SECONDS": "Further delay at the secondary",
+    "WITNESS_REQUEST_TIMEOUT_SECONDS": "Limit for one request to the witness",
+    "MAX_IO_HOLD_SECONDS": "Longest wait of a host command for a tiebreak",
+    "COMMIT_TIMEOUT_SECONDS": "Limit for the RESERVE of a quorum disk; the shim's `--deadline` must be longer",
+    "DISK_IO_TIMEOUT_TICKS": "Stalled read or write that causes a failover",
+    "DISK_FLUSH_TIMEOUT_TICKS": "Stalled flush that causes a failover",
+    "STATE_SAVE_TIMEOUT_TICKS": "Stalled write to the state directory that isolates an array",
+    "RESYNC_MAX_BACKOFF_SECONDS": "Longest delay between automatic resyncs",
+}
 _AUTOMATIC_TRANSITIONS = (
     ("COPY", "PAIR", "copy complete"),
     ("COPY", "PSUE", "error"),
@@ -111,26 +124,13 @@ def _format_timeout(name: str) -> str:
     value = getattr(timeouts, name)
     if name.endswith("_TICKS"):
         return f"{value * timeouts.HEARTBEAT_INTERVAL_SECONDS:g} s"
-    numbers = ", ".join(f"{number:g}" for number in (value if isinstance(value, tuple) else (value,)))
-    return f"{numbers} s" if name.endswith("_SECONDS") else numbers
+    return f"{value:g} s"
 
 
 def _timeouts() -> str:
-    """Return one table for each comment heading in ``timeouts.py``, with the constants' docstrings."""
-    source = Path(timeouts.__file__).read_text()
-    lines = source.splitlines()
-    sections: dict[str, list[tuple[str, str, str]]] = defaultdict(list)
-    for constant, docstring in pairwise(ast.parse(source).body):
-        if isinstance(constant, ast.AnnAssign):
-            name = ast.unparse(constant.target)
-            assert isinstance(docstring, ast.Expr), f"{name} needs a docstring"
-            heading = next(line[2:] for line in reversed(lines[: constant.lineno]) if line.startswith("# "))
-            meaning = " ".join(ast.literal_eval(docstring.value).replace("``", "`").split())
-            sections[heading].append((f"`{name}`", _format_timeout(name), meaning))
-    tables = (
-        f"### {heading}\n\n{_table(('constant', 'value', 'meaning'), rows)}" for heading, rows in sections.items()
+    return _table(
+        ("interval", "time"), ((text, _format_timeout(name)) for name, text in _HOST_VISIBLE_TIMEOUTS.items())
     )
-    return "\n".join(tables)
 
 
 def _read_field_docstrings(table: type[Table]) -> dict[str, str]:

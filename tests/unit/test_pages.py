@@ -106,7 +106,7 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
     source = "\n".join(strings)
     lines = [line for block in page("target/docs/recovery.md").blocks for line in block.text.splitlines()]
     lines = [line for line in lines if not re.match(r"\w+\$ ", line)]  # a system test runs the commands
-    variable_parts = r"…|data0|the peer|(?:array )?3009[56]|[PS]-VOL|: "
+    variable_parts = r"…|the peer|: "
     fragments = {fragment.strip(" :;") for line in lines for fragment in re.split(variable_parts, line)}
     assert lines and sorted(fragment for fragment in fragments if fragment not in source) == []
 

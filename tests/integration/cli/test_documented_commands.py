@@ -26,8 +26,6 @@ COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
     "scripts/README.md": 1,
-    "target/docs/operations.md": 1,
-    "target/docs/quickstart.md": 2,
     "target/docs/quorum-disk.md": 1,
     "target/docs/volumes.md": 1,
     "tests/README.md": 1,
@@ -38,10 +36,15 @@ _SYSTEM_PAGES = (
     "tests/system/linux/README.md",
     "tests/system/clusters/README.md",
     "target/docs/ceph.md",
+    "target/docs/backup.md",
+    "target/docs/decommissioning.md",
+    "target/docs/migrating.md",
+    "target/docs/recovery.md",
     "target/docs/running-two-sites.md",
+    "target/docs/snapshots.md",
     "target/docs/witness.md",
 )
-"""Pages whose commands need root, several machines or a Ceph cluster. The last two have tests of their own."""
+"""Pages whose commands need root, several machines or a Ceph cluster. The guides have tests of their own."""
 _INSTALL_COMMAND = "pip install ."
 """Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
 _SERVER = re.compile(r"pairvol-(array|shim) ")

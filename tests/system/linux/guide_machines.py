@@ -1,41 +1,63 @@
-"""The machines of the guide "Running two sites": two arrays, two witnesses and two Linux hosts, at its addresses."""
+"""The machines of the guides, at the addresses of their examples, and the commands that the guides show for them."""
 
 import asyncio
 import re
 import shutil
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 from scripts.harness.arrays import Array
 from scripts.harness.processes import ROOT, ChildProcess
 from scripts.harness.waiting import wait_until
+from target.management.setup.witness_service import WitnessDirectory
+from tests.support.pages import masked, page
 from tests.system.clusters.records import Acknowledged, parse
 from tests.system.linux.guest import Guest, Step
 from tests.system.linux.network import Namespace, Network
 
-WITNESSES = ("192.0.2.9", "192.0.2.10")
+PLACEHOLDERS = {"JOIN_TOKEN": re.compile(r"\bpv1[a-z0-9]{40,}"), "WWID": re.compile(r"\b3[0-9a-f]{32}\b")}
+"""The words that stand for a value in an earlier output, with the pattern of that value."""
 _COMMAND_SECONDS = 180.0
-_SERVICE = re.compile(r"systemctl (enable --now|restart|stop|start) pairvol")
+_SERVICE = re.compile(r"systemctl (restart|stop|start) pairvol")
 
 
-async def start_witnesses(network: Network, directory: Path) -> list[ChildProcess]:
-    """Start one etcd with TLS at each address. Their self-signed certificate is ``directory/etcd-ca.pem``."""
-    certificate, key = str(directory / "etcd-ca.pem"), str(directory / "etcd.key")
-    await network.run(
-        *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "400"),
-        *("-subj", "/CN=etcd", "-addext", f"subjectAltName={','.join(f'IP:{each}' for each in WITNESSES)}"),
-        *("-keyout", key, "-out", certificate),
-    )
-    witnesses = []
-    for number, address in enumerate(WITNESSES):
-        await network.run("ip", "address", "add", f"{address}/24", "dev", "br0")
-        command = network.inside(
-            *("etcd", f"--data-dir={directory}/etcd-{number}", f"--cert-file={certificate}", f"--key-file={key}"),
-            *(f"--{option}-client-urls=https://{address}:2379" for option in ("listen", "advertise")),
-            f"--listen-peer-urls=http://127.0.0.1:{2380 + number}",
-        )
-        witnesses.append(await ChildProcess.start(f"etcd-{number}", command, directory))
-    return witnesses
+class Command(NamedTuple):
+    """A command of a guide, with the machine in its prompt and the lines of output that the guide shows."""
+
+    machine: str
+    text: str
+    shown: tuple[str, ...] = ()
+
+    def check(self, status: int, output: str) -> None:
+        """Assert that the command has succeeded, and has printed the lines shown."""
+        assert status == 0, f"{self.machine}$ {self.text}\n{output}"
+        assert set(map(masked, self.shown)) <= set(map(masked, output.splitlines())), output
+
+
+def list_commands(name: str, heading: str) -> list[Command]:
+    """Return the commands between ``heading`` and the next heading of a page in ``target/docs``."""
+    section = re.split(rf"^#+ {heading}$", page(f"target/docs/{name}.md").text, flags=re.MULTILINE)[1]
+    commands = []
+    for block in re.findall(r"```console\n(.*?)```", section.partition("\n#")[0], re.DOTALL):
+        for line in map(str.strip, block.replace("\\\n", " ").splitlines()):
+            if prompt := re.fullmatch(r"(\w+)\$ (.+)", line):
+                commands.append(Command(prompt[1], prompt[2]))
+            elif line not in ("", "…"):
+                commands[-1] = commands[-1]._replace(shown=(*commands[-1].shown, line))
+    assert commands, heading
+    return commands
+
+
+async def start_witness(address: str, network: Network, directory: Path) -> tuple[ChildProcess, str]:
+    """Start ``pairvol witness serve`` at a new address of the network, and return the process and its token."""
+    state = directory / f"witness-{address}"
+    await network.run("ip", "address", "add", f"{address}/24", "dev", "br0")
+    serve = sys.executable, "-m", "target", "witness", "serve", f"--address={address}", f"--state-dir={state}"
+    process = await ChildProcess.start(state.name, network.inside(*serve), directory)
+    async with asyncio.timeout(_COMMAND_SECONDS):
+        assert b"The witness is running" in await process.read_line(), process.log_tail()
+    return process, WitnessDirectory(state).read_token().encode()
 
 
 class ArrayMachine:
@@ -68,8 +90,14 @@ class ArrayMachine:
             if service[1] != "stop":
                 await self.array.start()
             return 0, ""
+        if " --systemd" in command:
+            status, text = await self.run(command.replace(" --systemd", ""))
+            if status == 0:
+                await self.array.start()
+            return status, text
+        command = command.replace("/var/lib/pairvol", str(self.state)).replace("/srv/", f"{self._directory}/")
         process = await asyncio.create_subprocess_exec(
-            *self._prefix, "bash", "-c", f"exec {command}".replace("/var/lib/pairvol", str(self.state)),
+            *self._prefix, "bash", "-c", f"exec {command}",
             cwd=self._directory, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
         )  # fmt: skip
         try:

@@ -7,27 +7,29 @@ import asyncio
 import hashlib
 import os
 import re
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
 from scripts.harness.waiting import wait_until
-from tests.support.pages import page
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import ArrayMachine, HostMachine, make_setup_script, start_witnesses
+from tests.system.linux.guide_machines import (
+    PLACEHOLDERS,
+    ArrayMachine,
+    Command,
+    HostMachine,
+    list_commands,
+    make_setup_script,
+    start_witness,
+)
 from tests.system.linux.network import Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
-Command = tuple[str, str]
-"""The machine in a command's prompt, and the command."""
-
 _IQN_PREFIX = "iqn.1993-08.org.debian:"
 _ADDRESSES = {"berlin": "192.0.2.1", "paris": "192.0.2.2"}
-_PLACEHOLDERS = {"TOKEN": re.compile(r"\bpv1[a-z0-9]{40,}"), "WWID": re.compile(r"\b3[0-9a-f]{32}\b")}
 _WAIT_SECONDS = 180.0
 _CREATE_FILE_SYSTEM = """
 udevadm wait --settle --timeout=120 /dev/mapper/WWID
@@ -39,28 +41,19 @@ mount /dev/vg0/data /srv
 """
 
 
-def list_commands(name: str, heading: str) -> list[Command]:
-    """Return the commands between ``heading`` and the next heading of a page in ``target/docs``."""
-    section = re.split(rf"^#+ {heading}$", page(f"target/docs/{name}.md").text, flags=re.MULTILINE)[1]
-    commands = re.findall(r"^ +(\w+)\$ (.+)$", section.partition("\n#")[0], re.MULTILINE)
-    assert commands, heading
-    return commands
-
-
 def swap_sites(command: Command) -> Command:
     """Return the command with the names and addresses of the two sites exchanged."""
     swapped = {"berlin": "paris", "paris": "berlin", _ADDRESSES["paris"]: _ADDRESSES["berlin"]}
-    machine, text = command
-    return swapped[machine], " ".join(swapped.get(word, word) for word in text.split())
+    return Command(swapped[command.machine], " ".join(swapped.get(word, word) for word in command.text.split()))
 
 
 class Administrator:
     """A reader of the pages, who replaces each placeholder with the value that an array has printed last."""
 
-    def __init__(self, arrays: dict[str, ArrayMachine], hosts: dict[str, HostMachine]) -> None:
+    def __init__(self, arrays: dict[str, ArrayMachine], hosts: dict[str, HostMachine], witness_token: str) -> None:
         self.arrays = arrays
         self.hosts = hosts
-        self._values: dict[str, str] = {}
+        self._values = {"WITNESS_TOKEN": witness_token}
         self._configured: set[str] = set()
 
     async def run(self, machine: str, command: str) -> str:
@@ -72,12 +65,12 @@ class Administrator:
         print(output, end="", flush=True)
         assert status == 0, f"{machine}$ {command}\n{output}"
         if machine in self.arrays:
-            self._values |= {name: found[0] for name, each in _PLACEHOLDERS.items() if (found := each.search(output))}
+            self._values |= {name: found[0] for name, each in PLACEHOLDERS.items() if (found := each.search(output))}
         return output
 
     async def follow(self, commands: list[Command]) -> None:
         """Run the commands, and paste the output of each ``host add`` on its host, if that host exists."""
-        for machine, command in commands:
+        for machine, command, _ in commands:
             if command.startswith("pairvol volume add"):
                 await self.until_health(machine, "HEALTHY")  # the command waits only 5 s for the first connection
             output = await self.run(machine, command)
@@ -128,8 +121,8 @@ async def start_machines(files: GuestFiles, directory: Path, cleanup: AsyncExitS
     """Start the witness, two empty machines for the arrays, and three newly installed hosts."""
     network = await Network.start(directory)
     cleanup.push_async_callback(network.stop)
-    for witness in await start_witnesses(network, directory):
-        cleanup.push_async_callback(witness.kill)
+    witness, token = await start_witness("192.0.2.9", network, directory)
+    cleanup.push_async_callback(witness.kill)
     arrays, hosts = {}, {}
     for site, address in _ADDRESSES.items():
         arrays[site] = await ArrayMachine.plug_in(site, address, network, directory)
@@ -144,15 +137,13 @@ async def start_machines(files: GuestFiles, directory: Path, cleanup: AsyncExitS
     async with asyncio.TaskGroup() as group:
         for number, name in enumerate(("node1", "backup", "recovery"), 1):
             group.create_task(start_host(number, name))
-    return Administrator(arrays, hosts)
+    return Administrator(arrays, hosts, token)
 
 
 async def test_fsynced_files_survive_backup_restore_and_site_replacement(
-    linux_files: GuestFiles, linux_directory: Path, require_tool: Callable[[str], str]
+    linux_files: GuestFiles, linux_directory: Path
 ) -> None:
     """backup, restore under LVM, site loss, recovery host and site replacement, by the pages alone"""
-    for tool in ("etcd", "openssl"):
-        require_tool(tool)
     (directory := linux_directory / "recovery").mkdir()
     async with AsyncExitStack() as cleanup:
         admin = await start_machines(linux_files, directory, cleanup)

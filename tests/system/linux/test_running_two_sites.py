@@ -1,12 +1,11 @@
-"""Every procedure of the guide "Running two sites", while two Linux hosts with multipath write numbered records.
+"""Every routine procedure of the guides, while two Linux hosts with multipath write numbered records.
 
-The test runs the page's own commands, and compares the output that it shows. With ``-s`` it prints the longest pause of
-each host during each procedure.
+The test runs the pages' own commands, and compares the output that they show. With ``-s`` it prints the longest pause
+of each host during each procedure.
 """
 
 import asyncio
 import itertools
-import re
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -14,33 +13,40 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.waiting import wait_until
-from tests.support.pages import Page, masked, page
+from tests.support.pages import page
 from tests.system.clusters.records import missing
 from tests.system.linux.failing_disk import failing_disk
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import ArrayMachine, HostMachine, start_witnesses
+from tests.system.linux.guide_machines import (
+    PLACEHOLDERS,
+    ArrayMachine,
+    Command,
+    HostMachine,
+    list_commands,
+    start_witness,
+)
 from tests.system.linux.network import Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 MAX_PAUSE_SECONDS = 20.0
 """Far above the usual pause, so that only a stall fails the test on a busy machine."""
-_PLACEHOLDERS = {"TOKEN": re.compile(r"\bpv1[a-z0-9]{40,}"), "WWID": re.compile(r"\b3[0-9a-f]{32}\b")}
 
 
-def procedures(guide: Page) -> dict[str, list[tuple[str, str, list[str]]]]:
-    """Return the machine, the command and the output shown for each command of the guide, by heading."""
-    headings = {number: line[3:] for number, line in enumerate(guide.text.splitlines(), 1) if line.startswith("## ")}
-    commands: dict[str, list[tuple[str, str, list[str]]]] = {heading: [] for heading in headings.values()}
-    for block in guide.blocks:
-        heading = headings[max(number for number in headings if number < block.line)]
-        for line in block.text.splitlines():
-            if prompt := re.fullmatch(r"(\w+)\$ (.+)", line):
-                commands[heading].append((prompt[1], prompt[2], []))
-            elif line != "…":
-                commands[heading][-1][2].append(line)
-    return commands
+def list_procedures() -> dict[str, list[Command]]:
+    """Return the commands of each procedure by title: all of "Running two sites", and three from other pages."""
+    guide = page("target/docs/running-two-sites.md").text.splitlines()
+    procedures = {line[3:]: list_commands("running-two-sites", line[3:]) for line in guide if line.startswith("## ")}
+    upgrade = list_commands("upgrading", "Procedure")
+    (witness_set,) = (
+        block.text.strip() for block in page("target/docs/witness.md").blocks if "set TOKEN" in block.text
+    )
+    return procedures | {
+        "Remove a volume": list_commands("decommissioning", "Remove a volume"),
+        "Replace the witness": [Command("berlin", witness_set.replace("TOKEN", "WITNESS_TOKEN"))],
+        "Upgrade": [*upgrade, *(command._replace(machine="berlin") for command in upgrade)],
+    }
 
 
 class Installation:
@@ -55,11 +61,9 @@ class Installation:
         self.outputs: dict[str, str] = {}
 
     async def start(self, files: GuestFiles) -> None:
-        network = await Network.start(self.directory)
+        self.network = network = await Network.start(self.directory)
         self.cleanup.push_async_callback(network.stop)
-        self.witnesses = await start_witnesses(network, self.directory)
-        for witness in self.witnesses:
-            self.cleanup.push_async_callback(witness.kill)
+        await self.start_witness("192.0.2.9")
         for number, site in enumerate(("berlin", "paris"), 1):
             self.arrays[site] = await ArrayMachine.plug_in(site, f"192.0.2.{number}", network, self.directory)
             self.cleanup.push_async_callback(self.arrays[site].stop)
@@ -67,21 +71,24 @@ class Installation:
             self.cleanup.push_async_callback(guest.kill)
             self.hosts[f"node{guest.number}"] = HostMachine(guest, self.directory)
 
-    async def run(self, machine: str, command: str, shown: list[str]) -> None:
+    async def start_witness(self, address: str) -> None:
+        self.witness, self.values["WITNESS_TOKEN"] = await start_witness(address, self.network, self.directory)
+        self.cleanup.push_async_callback(self.witness.kill)
+
+    async def run(self, command: Command) -> None:
+        text = command.text
         for name, value in sorted(self.values.items()):  # LOGS_WWID before WWID
-            command = command.replace(name, value)
-        if command == "systemctl restart pairvol":
-            await self.until_healthy()  # as the guide tells the reader
-        status, output = await (self.arrays | self.hosts)[machine].run(command)
-        assert status == 0, f"{machine}$ {command}\n{output}"
-        self.outputs[command] = output
-        if command.startswith("pairvol volume add logs"):
-            self.values["LOGS_WWID"] = _PLACEHOLDERS["WWID"].findall(output)[0]
-        for name, pattern in _PLACEHOLDERS.items():
-            if (found := pattern.search(output)) and (name == "TOKEN" or name not in self.values):
+            text = text.replace(name, value)
+        if text == "pairvol config check":
+            await self.until_healthy()  # the upgrade of each site requires it
+        status, output = await (self.arrays | self.hosts)[command.machine].run(text)
+        command.check(status, output)
+        self.outputs[text] = output
+        if text.startswith("pairvol volume add logs"):
+            self.values["LOGS_WWID"] = PLACEHOLDERS["WWID"].findall(output)[0]
+        for name, pattern in PLACEHOLDERS.items():
+            if (found := pattern.search(output)) and (name == "JOIN_TOKEN" or name not in self.values):
                 self.values[name] = found[0]
-            output = pattern.sub(name, output)
-        assert {masked(line) for line in shown} <= {masked(line) for line in output.splitlines()}, output
 
     async def until_health(self, status: int) -> None:
         async def has_status() -> bool:
@@ -110,12 +117,13 @@ class Installation:
         if heading == "Change an address":
             await paris.namespace.run("ip", "address", "add", "192.0.2.22/24", "dev", "eth0")
         elif heading == "Replace the witness":
-            await self.witnesses[0].kill()
+            await self.witness.kill()
             await self.until_health(1)
+            await self.start_witness("192.0.2.10")
         elif heading == "Replace a failed disk":
             disk = self.cleanup.enter_context(failing_disk(self.directory, 96 << 20))
             command = f"pairvol volume move db --site paris --file {disk.directory}/db.img --force"
-            await self.run("paris", command, [])
+            await self.run(Command("paris", command))
             await self.until_healthy()
             disk.fail()
             await self.until_health(1)
@@ -141,15 +149,14 @@ async def test_every_procedure_keeps_hosts_writing(
     linux_files: GuestFiles, linux_directory: Path, require_tool: Callable[[str], str]
 ) -> None:
     """the procedures of "Running two sites" under I/O: no error, no lost record, the reservation unchanged"""
-    for tool in ("etcd", "openssl", "mkfs.ext2"):
-        require_tool(tool)
+    require_tool("mkfs.ext2")
     (directory := linux_directory / "guide").mkdir()
-    (_, setup), *routine = procedures(page("target/docs/running-two-sites.md")).items()
+    (_, setup), *routine = list_procedures().items()
     async with AsyncExitStack() as cleanup:
         installation = Installation(directory, cleanup)
         await installation.start(linux_files)
         for command in setup:
-            await installation.run(*command)
+            await installation.run(command)
         await installation.log_in_hosts()
         await installation.until_healthy()
         node1 = installation.hosts["node1"]
@@ -161,7 +168,7 @@ async def test_every_procedure_keeps_hosts_writing(
             await installation.prepare(heading)
             begin = await installation.mark()
             for command in commands:
-                await installation.run(*command)
+                await installation.run(command)
             await installation.until_healthy()
             installation.report_pauses(heading, begin, await installation.mark())
             if heading.startswith(("Replace a", "Replace the witness")):

@@ -1,0 +1,142 @@
+"""The procedures of the guides that need no Linux host, by the commands of the pages. QEMU checks the data."""
+
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, list_commands, start_witness
+from tests.system.linux.network import Network
+
+pytestmark = pytest.mark.slow
+
+_NODE1 = "iqn.1993-08.org.debian:node1"
+_URL = re.compile(r"iscsi://(?P<PORTAL>[\d.:]+)/(?P<TARGET>[^/\s]+)/(?P<LUN>\d+)")
+
+
+class Sites:
+    """The machines berlin and paris, and the values of the placeholders in the commands."""
+
+    def __init__(self, machines: dict[str, ArrayMachine], directory: Path) -> None:
+        self.machines = machines
+        self.directory = directory
+        self.values: dict[str, str] = {}
+
+    async def run(self, command: Command) -> str:
+        text = re.sub(r"\b[A-Z_]+\b", lambda word: self.values.get(word[0], word[0]), command.text)
+        status, output = await self.machines[command.machine].run(text)
+        print(f"{command.machine}$ {text}\n{output}")  # pytest shows the transcript if the test fails
+        command.check(status, output)
+        self.values |= {name: found[0] for name, each in PLACEHOLDERS.items() if (found := each.search(output))}
+        self.values |= url.groupdict() if (url := _URL.search(output)) else {}
+        return output
+
+    async def follow(self, name: str, heading: str) -> None:
+        for command in list_commands(name, heading):
+            await self.run(command)
+
+    async def until_health(self, site: str, phrase: str) -> None:
+        async def check_report() -> bool:
+            _, report = await self.machines[site].run("pairvol health")
+            assert phrase in report, report
+            return True
+
+        await wait_until(check_report, within=90, interval=0.5, what=phrase, retry_on=(AssertionError,))
+
+    async def run_io(self, site: str, lun: int, operation: str, account: str = "") -> None:
+        """Run a command of qemu-io as node1, which logs in without CHAP unless ``account`` has QEMU's options."""
+        if not account:
+            await self.machines[site].run(f"pairvol host set {_NODE1} --no-chap")
+        row = (await self.run(Command(site, "pairvol site list"))).splitlines()[1].split()
+        disk = f"driver=iscsi,transport=tcp,portal={row[-2]},target={row[-1]},lun={lun},initiator-name={_NODE1}"
+        await self.run(Command(site, f"qemu-io --image-opts {disk}{account} -c '{operation}'"))
+
+
+@pytest.fixture
+async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> AsyncIterator[Sites]:
+    """Two empty machines, and a running witness."""
+    require_tool("qemu-io")
+    async with AsyncExitStack() as cleanup:
+        network = await Network.start(tmp_path)
+        cleanup.push_async_callback(network.stop)
+        witness, token = await start_witness("192.0.2.9", network, tmp_path)
+        cleanup.push_async_callback(witness.kill)
+        machines = {}
+        for number, site in enumerate(("berlin", "paris"), 1):
+            machines[site] = await ArrayMachine.plug_in(site, f"192.0.2.{number}", network, tmp_path)
+            cleanup.push_async_callback(machines[site].stop)
+        sites = Sites(machines, tmp_path)
+        sites.values["WITNESS_TOKEN"] = token
+        yield sites
+
+
+async def test_disk_of_another_target_keeps_its_data_wwid_and_account(sites: Sites) -> None:
+    (sites.directory / "db.img").write_bytes(b"\x07" * (1 << 20))
+    (secret := sites.directory / "node1.secret").write_text("an-old-secret-1")
+    secret.chmod(0o600)
+    await sites.follow("migrating", "Moving from tgt or LIO")
+    assert "360000000000000000e00000000010001" in await sites.run(Command("berlin", "pairvol volume list"))
+    account = f",user=node1,password-secret=chap --object secret,id=chap,file={secret}"
+    await sites.run_io("berlin", 1, "read -P 7 0 1M", account)
+
+
+async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:
+    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.run_io("berlin", 0, "write -P 1 0 1M")
+    await sites.follow("snapshots", "Create, list and delete")
+    await sites.follow("snapshots", "Back up with qemu-img")
+    await sites.run_io("berlin", 0, "write -P 2 0 1M")
+    await sites.follow("backup", "Restore a disk image")
+    listed = await sites.run(Command("paris", "pairvol volume list"))
+    (lun,) = re.findall(r"^db-restored +(\d+)", listed, re.MULTILINE)
+    await sites.machines["berlin"].array.stop()
+    await sites.run_io("paris", int(lun), "read -P 1 0 1M")
+
+
+async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites) -> None:
+    paris = sites.machines["paris"]
+    await sites.follow("running-two-sites", "Set up two sites")
+    await paris.array.stop()
+    await sites.run(Command("paris", f"cp -a {paris.state} backup"))
+    await paris.array.start()
+    await sites.until_health("berlin", "HEALTHY")
+    await sites.run_io("berlin", 0, "write -P 3 0 1M")
+    await paris.destroy()
+    (sites.directory / "backup").rename(paris.state)
+    await paris.array.start()
+    await sites.until_health("berlin", "rolled back")
+    await sites.follow("backup", "Restore the machine of a site")
+    await sites.until_health("berlin", "HEALTHY")
+    await sites.run_io("paris", 0, "read -P 3 0 1M")
+
+    await sites.follow("decommissioning", "Remove a host")
+    await sites.follow("decommissioning", "Remove a site")
+    await paris.array.stop()
+    await sites.until_health("berlin", "HEALTHY")
+    await sites.run_io("berlin", 0, "read -P 3 0 1M")
+
+
+async def test_takeover_split_brain_and_failback(sites: Sites) -> None:
+    berlin, paris = (machine.array for machine in sites.machines.values())
+    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.run(Command("berlin", "pairvol volume set db --active-passive --force"))
+    await sites.until_health("berlin", "HEALTHY")
+    await sites.run_io("berlin", 0, "write -P 4 0 1M")
+    await paris.kill()
+    await sites.run_io("berlin", 0, "write -P 5 0 1M")
+    await berlin.kill()
+    await paris.start()
+    await sites.until_health("paris", "NO SERVICE")
+    takeover, *failback = list_commands("recovery", "Site loss")
+    await sites.run(takeover)
+    await sites.run_io("paris", 0, "write -P 6 0 1M")
+    await berlin.start()
+    await sites.until_health("berlin", "SPLIT BRAIN")
+    await sites.follow("recovery", "Split brain")
+    for command in failback:
+        await sites.run(command)
+    await sites.run_io("berlin", 0, "read -P 6 0 1M")
+    await sites.run_io("berlin", 0, "write -P 7 0 1M")

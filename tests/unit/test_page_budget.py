@@ -1,0 +1,27 @@
+"""The user documentation describes one product: it has a limited length, and one vocabulary."""
+
+import re
+
+import pytest
+
+from tests.support.pages import Page, pages
+
+MAX_WORDS = 35_000
+USER_PAGES = [each for each in pages() if each.name == "README.md" or each.name.startswith("target/docs/")]
+_CCI_PAGES = ("cci", "glossary", "patent", "quorum-disk")
+_CCI_TERMS = re.compile(r"\b(CCI|[PS]-VOLs?|SMPL|PSU[SE]|SSUS|[Ss]tretched|(?<![Uu]nit )[Ss]erial numbers?)\b")
+_IDENTIFIER = re.compile(r"`[\w./-]+`")
+"""The name of a configuration key, a label or a file, which a reference page must spell as it is."""
+
+
+def test_user_documentation_is_within_its_word_limit() -> None:
+    words = {each.name: len(each.text.split()) for each in USER_PAGES}
+    assert sum(words.values()) <= MAX_WORDS, words
+
+
+@pytest.mark.parametrize(
+    "each", [each for each in USER_PAGES if each.path.stem not in _CCI_PAGES], ids=lambda each: each.name
+)
+def test_terms_of_cci_stay_on_their_pages(each: Page) -> None:
+    text = _IDENTIFIER.sub(lambda name: name[0] if name[0].isupper() else "", each.text)
+    assert _CCI_TERMS.findall(" ".join(text.split())) == [], "use the terms of target/docs/glossary.md"
