@@ -155,7 +155,7 @@ async def test_invalid_arguments_give_a_one_line_error(tmp_path: Path) -> None:
     for wrong in (["--array", "somewhere"], ["--deadline", "0"], ["--broker", "http://h"], ["--name", "a/b"]):
         status, output = await run(*command, *wrong)
         assert status == 2
-        assert output.startswith(f"pairvol shim: {wrong[0]}") and output.count("\n") == 1
+        assert output.startswith(f"pairvol: {wrong[0]}") and output.count("\n") == 1
 
 
 async def test_garbage_from_one_client_does_not_affect_other_sessions(tmp_path: Path) -> None:
