@@ -10,7 +10,8 @@ from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.processes import Completed
-from tests.matrix.cli_threads import get_parser
+from target.cli.arguments import argument_parser
+from target.cli.table import load_commands
 from tests.matrix.installation import Installation, Property, Violation
 
 _TAKEOVER_SUCCESSES = (0, 1, 2, 4)
@@ -24,7 +25,8 @@ _RECOVERY_SECONDS = 120.0
 
 def has_option(line: str, *option: str) -> bool:
     """Return True if the command of the valid command line ``line`` accepts ``option``, which includes its value."""
-    return not get_parser().parse_known_args([*line.split(), *option])[1]
+    words = line.split()
+    return not argument_parser(load_commands(words[0])).parse_known_args([*words, *option])[1]
 
 
 def is_success(line: str, done: Completed) -> bool:

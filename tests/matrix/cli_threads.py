@@ -8,15 +8,12 @@ import threading
 import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
 from typing import Any, TextIO
 from unittest.mock import patch
 
 from scripts.harness.processes import Completed
-from target.cli.arguments import argument_parser
 from target.cli.main import main
 
-get_parser = cache(argument_parser)
 _threads = ThreadPoolExecutor(max_workers=256)
 _captured = threading.local()
 
@@ -33,12 +30,11 @@ class _ThreadStream:
 
 @contextlib.contextmanager
 def cli_in_threads() -> Iterator[None]:
-    """Replace the standard streams, as :func:`run_cli` requires, and build pairvol's parser only once."""
+    """Replace the standard streams, as :func:`run_cli` requires."""
     with (
         patch.object(sys, "stdin", io.StringIO()),
         patch.object(sys, "stdout", _ThreadStream("output", sys.stdout)),
         patch.object(sys, "stderr", _ThreadStream("error", sys.stderr)),
-        patch("target.cli.arguments.argument_parser", get_parser),
     ):
         yield
 
