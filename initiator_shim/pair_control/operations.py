@@ -120,8 +120,18 @@ def check_change(units: Sequence[PairUnit], command: PairControlOut, report: Rep
         if refusal is None and not (_is_connected(unit) or is_forced_delete):
             refusal = Refusal.PEER_UNREACHABLE
         if refusal is not None:
-            return _report_refusal(report, status.pair_name, refusal, refusal.describe(status.sites), status)
+            return _report_predicted(report, units, status, refusal)
     return OK
+
+
+def _report_predicted(
+    report: Reporter, units: Sequence[PairUnit], status: PairStatus, refusal: Refusal, remark: str = ""
+) -> int:
+    """Report that the pair of ``status``, one of ``units``, would refuse a command. Return the exit status."""
+    # Advice for one member would resync only a part of the group.
+    has_one_source = refusal is Refusal.SUSPENDED_BY_ERROR and len({good_side(each.status) for each in units}) == 1
+    group, text = _common_group_name(units) if has_one_source else "", refusal.describe(status.sites) + remark
+    return _report_refusal(report, group or status.pair_name, refusal, text, status, is_group=bool(group))
 
 
 async def change_pairs(
@@ -143,11 +153,7 @@ async def change_pairs(
     for unit in units if group and not may_suspend else ():
         refusal = _predict_refusal(command, unit.status)
         if refusal is not None:
-            text = f"{refusal.describe(unit.status.sites)}; {_NONE_CHANGED}"
-            # Advice for one member would resync only a part of the group.
-            is_group = refusal is Refusal.SUSPENDED_BY_ERROR and len({good_side(each.status) for each in units}) == 1
-            name = group if is_group else unit.status.pair_name
-            return _report_refusal(report, name, refusal, text, unit.status, is_group=is_group)
+            return _report_predicted(report, units, unit.status, refusal, f"; {_NONE_CHANGED}")
     if group and _needs_separate_deletes(command, units):
         return await _delete_one_by_one(executor, units, command, timeout, report)
     addressed, *_ = units

@@ -20,13 +20,19 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag
 class _Replica:
     site: str
     usage: ReplicaUsage
+    is_known: bool = True
+    """False if the site did not report its usage."""
 
 
 def _list_replicas(status: PairStatus, usage: PairUsage) -> tuple[_Replica, _Replica]:
     """Return the local replica and the peer's."""
     return (
-        _Replica(status.sites.of(status.serial), usage.local.get(status.pair_name, ReplicaUsage())),
-        _Replica(status.peer_name, usage.peer.get(status.pair_name, ReplicaUsage())),
+        _Replica(
+            status.sites.of(status.serial),
+            usage.local.get(status.pair_name, ReplicaUsage()),
+            status.pair_name in usage.local,
+        ),
+        _Replica(status.peer_name, usage.peer.get(status.pair_name, ReplicaUsage()), status.pair_name in usage.peer),
     )
 
 
@@ -55,8 +61,9 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
     if is_swap:
         plan += _plan_swap(status, s_vol, p_vol)
     may_differ = command.good_side is not Side.NONE or (not is_swap and StatusFlag.S_VOL_WRITABLE in status.flags)
-    if may_differ and target.usage.has_own_writes:
-        plan += Plan(losses=(Loss(LossKind.DATA, f"the writes to {name} that only {target.site} has are discarded"),))
+    if may_differ and (target.usage.has_own_writes or not target.is_known):
+        writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
+        plan += Plan(losses=(Loss(LossKind.DATA, f"{writes} are discarded"),))
     if command.good_side in p_vol.usage.new_wwid_sources:
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, f"{name} gets a new WWID, so hosts at both sites must rescan"),))
     return plan

@@ -125,9 +125,8 @@ async def _change(
     if await _is_rebuild(session, units[0].status, args):
         text = f"any data of {args.name} at {units[0].status.peer_name}, which has lost its state, is overwritten"
         plan += Plan(losses=(Loss(LossKind.DATA, text),))
-    elif args.dry_run and check_change(select_changed(units, command), command, report):
+    elif (args.dry_run or not args.force) and check_change(select_changed(units, command), command, report):
         return USER_ERROR
-    # The array decides even if the status predicts a refusal, because a resync may first accept a rebuilt peer.
     plan += await plan_changes(session, units, command, args)
     if args.dry_run:
         return print_plan(args, plan, is_confirmed=args.force)

@@ -9,7 +9,9 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.pair_client import PairRefused
 from initiator_shim.pair_control.display import PairUnit, select_by_name
 from initiator_shim.pair_control.operations import Reporter, change_pairs, find_pairs, take_over
+from initiator_shim.pair_control.pair_plans import plan_change
 from storage_model.errors import UserError
+from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import (
     PAIR_CONTROL_IN,
@@ -170,3 +172,10 @@ async def test_only_the_named_pairs_are_queried(name: str, luns: list[int]) -> N
     selected = select_by_name(await find_pairs(array, 5.0, [name]), name)
     assert array.queried == luns
     assert selected == select_by_name(await find_pairs(array, 5.0), name)
+
+
+def test_resync_is_a_loss_if_its_target_has_not_reported_its_writes() -> None:
+    command, unwritten = PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL), {P_VOL.pair_name: ReplicaUsage()}
+    assert not plan_change(command, P_VOL, PairUsage(unwritten, unwritten)).losses
+    (loss,) = plan_change(command, P_VOL, PairUsage(unwritten, {})).losses
+    assert loss.text.startswith("any writes")
