@@ -6,6 +6,7 @@ of each host during each procedure.
 
 import asyncio
 import itertools
+import re
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -38,14 +39,15 @@ def list_procedures() -> dict[str, list[Command]]:
     """Return the commands of each procedure by title: all of "Running two sites", and three from other pages."""
     guide = page("target/docs/running-two-sites.md").text.splitlines()
     procedures = {line[3:]: list_commands("running-two-sites", line[3:]) for line in guide if line.startswith("## ")}
-    upgrade = list_commands("upgrading", "Procedure")
+    upgrade = re.findall(r"^\d\. Run `(.+?)`", page("target/docs/upgrading.md").text, re.MULTILINE)
+    assert "systemctl restart pairvol" in upgrade
     (witness_set,) = (
         block.text.strip() for block in page("target/docs/witness.md").blocks if "set TOKEN" in block.text
     )
     return procedures | {
         "Remove a volume": list_commands("decommissioning", "Remove a volume"),
         "Replace the witness": [Command("berlin", witness_set.replace("TOKEN", "WITNESS_TOKEN"))],
-        "Upgrade": [*upgrade, *(command._replace(machine="berlin") for command in upgrade)],
+        "Upgrade": [Command(site, text) for site in ("paris", "berlin") for text in upgrade],
     }
 
 
