@@ -63,7 +63,7 @@ class OfflineSet:
         """Return a message for the operator about each offline volume and each pair without a volume."""
         return [
             *(
-                f"volume {volume.name} (LUN {volume.lun}) is offline until a reload: {cause.error}"
+                f"volume {volume.name} (LUN {volume.lun}) is offline: {cause.error}"
                 for volume, cause in self.volumes.items()
             ),
             *self.describe_orphans(),

@@ -5,6 +5,7 @@ of these steps fails, the old configuration remains in effect, except that a vol
 then does it remove and add LUNs and apply the remaining settings.
 
 An offline volume is not part of the configuration in effect, so a reload that finds it usable adds it like a new one.
+If its store was missing, the array starts that reload by itself when the store is back.
 """
 
 from __future__ import annotations
@@ -43,11 +44,13 @@ from target.configuration.reload import (
 )
 from target.configuration.schema import Document
 from target.configuration.volume_files import keep_equivalent_paths
+from target.configuration.volumes import VolumeConfig
 from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInChanges, DropInStore
+from target.volumes.path_errors import StoreMissing
 
 if TYPE_CHECKING:
     from target.replication.control.control import PairControl
@@ -57,6 +60,8 @@ log = logging.getLogger("pairvol.array")
 
 MAX_LOGGED_CHANGES = 8
 RELOAD_WAIT_SECONDS = 5.0
+MISSING_STORE_POLL_SECONDS = 2.0
+MISSING_STORE_RETRY_SECONDS = 60.0  # after a reload for a returned store has failed
 
 
 ConfigBuilder = Callable[[Document, Mapping[str, Document]], ArrayConfig]
@@ -127,6 +132,25 @@ class Reloader:
             signal.clear()
             with suppress(UserError):  # it has been logged
                 await self.reload()
+
+    async def reopen_late_stores(self) -> None:
+        """Bring each volume online whose store was missing at the start, once it is back. Returns if none is left.
+
+        At boot, a disk can be detected, unlocked or mounted after the array has started.
+        """
+        while missing := self._list_missing_volumes():
+            await asyncio.sleep(MISSING_STORE_POLL_SECONDS)
+            is_back = [await self._array.storage.served_files.is_in_place(volume) for volume in missing]
+            try:
+                if any(is_back) and missing == self._list_missing_volumes():
+                    await self.apply({})
+            except UserError as error:
+                log.error("a missing disk is back, but its volume stays offline: %s", error)
+                await asyncio.sleep(MISSING_STORE_RETRY_SECONDS)
+
+    def _list_missing_volumes(self) -> list[VolumeConfig]:
+        causes = self._array.volumes.offline.volumes
+        return [volume for volume, cause in causes.items() if isinstance(cause.error, StoreMissing)]
 
     async def reload(self, prepare: Preparation | None = None) -> list[str]:
         """Read the configuration again, and return the result of :meth:`apply`. Logs and raises UserError."""

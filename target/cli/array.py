@@ -178,7 +178,7 @@ async def running_array(
     await array.start(management.handlers)
     tune_gc()
     management.start()
-    reloading = asyncio.create_task(reloader.reload_on(hang_up))
+    reloads = [asyncio.create_task(reloader.reload_on(hang_up)), asyncio.create_task(reloader.reopen_late_stores())]
     try:
         testbed.start()
         await reloader.record_luns()
@@ -191,8 +191,9 @@ async def running_array(
     finally:
         await testbed.stop()
         await management.stop()
-        reloading.cancel()
-        await asyncio.gather(reloading, return_exceptions=True)
+        for task in reloads:
+            task.cancel()
+        await asyncio.gather(*reloads, return_exceptions=True)
         await array.stop(gracefully=running.stops_gracefully)
 
 
@@ -260,12 +261,8 @@ async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIter
     if config is None:
         yield
         return
-    try:
-        from target.management.web.server import WebServer
-    except ImportError as error:
-        raise UserError(
-            f"the web UI ([http], --http) needs {error.name}", fix="run pip install '.[web]' in the checkout"
-        ) from None
+    from target.management.web.server import WebServer  # imported lazily: aiohttp is slow to import
+
     server = WebServer(context.array, config.peer_url, partial(fetch_peer_report, context))
     try:
         log.info("web UI: listening at %s", await server.start(config.address))

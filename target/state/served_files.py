@@ -11,7 +11,8 @@ from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore, ServedFile
-from target.volumes.block_device import is_block_device, is_missing_device
+from target.volumes.block_device import device_volume_id, is_block_device, is_missing_device
+from target.volumes.path_errors import StoreMissing
 from target.volumes.store_access import StoreUnresponsive, access_store
 from target.volumes.volume_identity import format_reset_id_command, read_volume_id
 
@@ -41,7 +42,7 @@ class ServedFiles:
             served = self._served.get(name)
             # Beside the metadata, a file cannot be unmounted. If its volume was removed too, the deletion was intended.
             if served and (served.is_configured or os.path.dirname(name)) and not is_missing_device(path):
-                raise UserError(
+                raise StoreMissing(
                     f"volume file {path} is missing: is its file system mounted? To serve a new, empty one:"
                     f" touch {path}"
                 ) from None
@@ -83,6 +84,20 @@ class ServedFiles:
     def find(self, volume: VolumeConfig) -> ServedFile | None:
         """Return the entry of the volume's file or URL, or None if the array has never served it."""
         return self._served.get(self._key(volume))
+
+    async def is_in_place(self, volume: VolumeConfig) -> bool:
+        """Return True if the volume's path leads to the file or device that the array last served there."""
+        if (served := self.find(volume)) is None or volume.file is None:
+            return False
+        path = self._base / volume.file
+
+        def read_id() -> str | None:
+            return device_volume_id(path.stat().st_rdev) if is_block_device(path) else read_volume_id(path)
+
+        try:
+            return await access_store(path, read_id) == served.volume_id
+        except (UserError, OSError):
+            return False
 
     def has_served(self, volume_id: str) -> bool:
         """Return True if a store with this ID has an entry."""

@@ -20,6 +20,18 @@ _GLOBAL_ID_FILES = ("dm/uuid", "md/uuid", "wwid", "device/wwid")
 _LOCAL_ID_FILES = (("loop/backing_file", "loop/offset"), ("dm/name",), ("serial",))
 _PERSISTENT_LINK = re.compile(r"^S:((?:zvol|disk/by-id|drbd/by-res|rbd)/.+)$", re.MULTILINE)
 """The links in udev's database that are stable across reboots. A zvol has no other stable name."""
+_STABLE_LINKS = ("by-id/dm-name-*", "by-id/md-uuid-*", "by-id/wwn-*", "by-id/*", "by-partuuid/*", "by-path/*")
+"""The links in /dev/disk that name a device, in order of preference. Hosts can change a label or a file system UUID."""
+
+
+def find_stable_path(path: str, dev: Path = Path("/dev")) -> str:
+    """Return the absolute ``path``. A kernel name such as /dev/sdb, which a reboot can change, becomes udev's link."""
+    device = Path(os.path.abspath(path))
+    if device.parent == dev and not device.is_symlink():
+        for link in (link for pattern in _STABLE_LINKS for link in sorted((dev / "disk").glob(pattern))):
+            if link.resolve() == device and not link.name.startswith("lvm-pv-uuid-"):  # that too is data on the device
+                return str(link)
+    return str(device)
 
 
 def is_block_device(path: Path) -> bool:
@@ -33,7 +45,8 @@ def is_block_device(path: Path) -> bool:
 def is_missing_device(path: Path) -> bool:
     """Return whether ``path`` is a nonexistent name in /dev: probably a typo, and a file created there is in RAM."""
     real = Path(os.path.realpath(path))
-    return real.is_relative_to("/dev") and not real.is_relative_to("/dev/shm") and not real.exists()  # noqa: S108
+    is_in_dev = real.is_relative_to("/dev") and not real.is_relative_to("/dev/shm")  # noqa: S108
+    return is_in_dev and not os.path.exists(real)
 
 
 def check_device(descriptor: int, path: Path, size_bytes: int | None, block_length: int) -> int:

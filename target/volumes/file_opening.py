@@ -11,6 +11,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
 from target.volumes.file_system import is_open_for_writing
+from target.volumes.path_errors import explain_open_error
 from target.volumes.volume_identity import read_volume_id
 
 _CONTAINERS = (
@@ -29,34 +30,14 @@ _COMPRESSORS = {"gzip": b"\x1f\x8b\x08", "xz": b"\xfd7zXZ\0", "zstd": b"\x28\xb5
 def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: bool = True) -> int:
     """Open a file, or a block device exclusively, and return the descriptor. Raises UserError."""
     flags = os.O_CLOEXEC | os.O_NONBLOCK | (os.O_RDONLY if read_only else os.O_RDWR) | (os.O_CREAT if create else 0)
-    if is_block_device(path):  # O_EXCL fails if the device is mounted, and prevents mounting (open(2))
+    if is_missing_device(path) or is_block_device(path):  # O_EXCL rejects a mounted device, and prevents mounting
         flags = flags & ~os.O_CREAT | (os.O_EXCL if is_exclusive else 0)
-    elif create and is_missing_device(path):
-        raise UserError(f"block device {path}: no such device")
     elif is_exclusive and not read_only:
         check_no_other_writer(path)
     try:
         return os.open(path, flags, 0o600)
-    except FileNotFoundError as error:
-        hint = "" if read_only or is_missing_device(path) else "; to create it, give the volume a size"
-        missing = "no such directory" if create else f"no such file{hint}"
-        raise UserError(f"volume file {path}: {missing}") from error
-    except IsADirectoryError as error:
-        raise UserError(f"volume file {path}: not a regular file") from error
-    except PermissionError as error:
-        problem = (
-            "no permission to read it"
-            if read_only
-            else "it is read-only for this user; to serve it, make the volume write-protected"
-        )
-        raise UserError(f"volume file {path}: {problem}") from error
     except OSError as error:
-        if error.errno == errno.EBUSY:
-            raise UserError(
-                f"block device {path}: in use: mounted, part of another device, or served already"
-            ) from error
-        reason = "read-only file system" if error.errno == errno.EROFS else error.strerror
-        raise UserError(f"volume file {path}: {reason}") from error
+        raise explain_open_error(path, error.errno, should_create=create, is_read_only=read_only) from error
 
 
 def check_no_other_writer(path: Path) -> None:
@@ -154,10 +135,7 @@ def probe_file(
     can_create = size_bytes is not None and not read_only and not is_block_device(path)
     if can_create and not is_missing_device(path) and not (os.path.exists(path) and os.path.getsize(path)):
         assert size_bytes is not None
-        if not path.parent.is_dir():
-            raise UserError(f"volume file {path}: no such directory")
-        if not os.access(path if path.exists() else path.parent, os.W_OK):
-            raise UserError(f"volume file {path}: no permission to create it")
+        _check_can_create(path)
         if not thin and size_bytes > shutil.disk_usage(path.parent).free:
             raise UserError(f"volume file {path}: cannot allocate its {size_bytes} bytes: not enough free space")
         return "", size_bytes
@@ -174,6 +152,16 @@ def probe_file(
         return volume_id or "", size_bytes
     finally:
         os.close(descriptor)
+
+
+def _check_can_create(path: Path) -> None:
+    """Raise UserError unless this process may create ``path``, or write to it if it is an empty file."""
+    try:
+        is_mount_read_only = os.statvfs(f"{path.parent}/").f_flag & os.ST_RDONLY
+        if not os.access(path if os.path.exists(path) else path.parent, os.W_OK, effective_ids=True):
+            raise OSError(errno.EROFS if is_mount_read_only else errno.EACCES, "")
+    except OSError as error:
+        raise explain_open_error(path, error.errno, should_create=True, is_read_only=False) from None
 
 
 def extend_file(descriptor: int, path: Path, size_bytes: int, *, thin: bool, read_only: bool) -> None:

@@ -1,7 +1,6 @@
 """The commands of ``pairvol volume``. [IO]"""
 
 import argparse
-import os
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
@@ -34,6 +33,7 @@ from target.cli.connection import SiteRule
 from target.cli.selection import add_json, find_volume
 from target.configuration.schema import Help, Metavar
 from target.configuration.volumes import list_add_options
+from target.volumes.block_device import find_stable_path
 
 _REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive"}
 _ADD_EPILOG = """\
@@ -109,7 +109,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
     given = {name: value for name, value in vars(args).items() if value is not None}
-    given |= {name: os.path.abspath(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
+    given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
     options = {key.name: given[key.name] for key in list_add_options().values() if key.name in given}
     return VolumeAddRequest(**fields, options=options)
@@ -215,7 +215,7 @@ def _add_replace_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _build_replace_request(args: argparse.Namespace) -> ReplaceRequest:
-    return ReplaceRequest(args.name, args.site, args.file and os.path.abspath(args.file), args.no_wait)
+    return ReplaceRequest(args.name, args.site, args.file and find_stable_path(args.file), args.no_wait)
 
 
 def _format_replaced(result: ReplaceResult) -> str:

@@ -1,0 +1,92 @@
+"""Errors for a volume path that the array cannot use, which name the cause: the path, a mount or the unit. [IO]"""
+
+import errno
+import os
+import pwd
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from storage_model.errors import UserError
+from target.volumes.block_device import is_block_device, is_missing_device
+
+_EDIT_UNIT = "with systemctl edit pairvol, and restart it"
+
+
+class StoreMissing(UserError):
+    """Nothing is at the path of a store. A device or a mount may still appear there."""
+
+
+class _Mount(NamedTuple):
+    device: str
+    is_read_only: bool
+
+
+def explain_open_error(path: Path, number: int | None, *, should_create: bool, is_read_only: bool) -> UserError:
+    """Return the error for the errno ``number``, with which ``path`` could not be opened or created. Blocks."""
+    is_device = is_block_device(path) or is_missing_device(path)
+    subject = f"{'block device' if is_device else 'volume file'} {path}"
+    if number in (errno.ENOENT, errno.EACCES, errno.EROFS) and (obstacle := _find_sandbox_obstacle(path)):
+        return obstacle.within(subject)
+    match number:
+        case errno.ENOENT | errno.ENXIO if is_device:
+            return StoreMissing(f"{subject}: no such device", fix="lsblk lists the devices")
+        case errno.ENOENT if should_create:
+            return UserError(f"{subject}: no such directory", fix=f"create or mount {path.parent} first")
+        case errno.ENOENT:
+            fix = "" if is_read_only else "to create it, give the volume a size"
+            return StoreMissing(f"{subject}: no such file", fix=fix)
+        case errno.EISDIR:
+            return UserError(f"{subject}: not a regular file", fix=f"name a file in it, such as {path / 'disk.img'}")
+        case errno.EBUSY:
+            return UserError(f"{subject}: in use: mounted, part of another device, or served already")
+        case errno.EROFS:
+            return UserError(f"{subject}: read-only file system", fix="mount it read-write, or choose another path")
+        case errno.EPERM if is_device:
+            fix = f"add DeviceAllow={path} {_EDIT_UNIT}; in a container, pass it with --device"
+            return UserError(f"{subject}: the device policy of the array's unit or container denies it", fix=fix)
+        case errno.EACCES:
+            return _explain_permissions(path, is_read_only=is_read_only).within(subject)
+    return UserError(f"{subject}: {os.strerror(number or errno.EIO)}")
+
+
+def _explain_permissions(path: Path, *, is_read_only: bool) -> UserError:
+    user = f"user {os.geteuid()}"
+    with suppress(KeyError):
+        user = f"user {pwd.getpwuid(os.geteuid()).pw_name}"
+    fix = f"give {user} access, or choose another path"
+    for directory in reversed(path.absolute().parents):
+        if not os.access(directory, os.X_OK, effective_ids=True):
+            return UserError(f"the array's {user} may not enter {directory}", fix=fix)
+    if not os.path.exists(path):
+        return UserError(f"{path.parent} is read-only for the array's {user}", fix=fix)
+    if is_read_only or not os.access(path, os.R_OK, effective_ids=True):
+        return UserError(f"the array's {user} may not read it", fix=fix)
+    return UserError(f"it is read-only for the array's {user}", fix=f"{fix}, or make the volume write-protected")
+
+
+def _find_sandbox_obstacle(path: Path) -> UserError | None:
+    """Return an error if ``path`` is on another mount for this process than for PID 1, as in a unit's sandbox."""
+    real = Path(os.path.realpath(path))
+    own, system = _find_mount("self", real), _find_mount("1", real)
+    if own is None or system is None:
+        return None
+    if own.device != system.device:
+        fix = f"choose another path, or turn off ProtectHome=, PrivateDevices= or InaccessiblePaths= {_EDIT_UNIT}"
+        return UserError(f"the array's systemd unit hides {real.parent}", fix=fix)
+    if own.is_read_only and not system.is_read_only:
+        fix = f"choose another directory, such as /srv, or add ReadWritePaths={real.parent} {_EDIT_UNIT}"
+        return UserError(f"the array's systemd unit makes {real.parent} read-only", fix=fix)
+    return None
+
+
+def _find_mount(process: str, path: Path) -> _Mount | None:
+    """Return the mount that has ``path`` for a process, or None if that is unknown (proc_pid_mountinfo(5))."""
+    mounts = {}
+    with suppress(OSError):
+        for line in Path("/proc", process, "mountinfo").read_bytes().splitlines():
+            _, _, device, _, escaped, options, *_ = os.fsdecode(line).split(" ")
+            point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), escaped)
+            mounts[Path(point)] = _Mount(device, "ro" in options.split(","))
+    return next((mounts[each] for each in (path, *path.parents) if each in mounts), None)
