@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import cast
@@ -53,10 +52,6 @@ async def check_start(config: ArrayConfig) -> None:
         await ServedVolumes(identified, storage, DeviceServer({}), {}, lambda replica: None).check()
         _check_peer_release(config, metadata)
     _check_listeners(config, is_running)
-    if config.web is not None and find_spec("prometheus_client") is None:
-        raise UserError(
-            "the web UI ([http], --http) needs prometheus_client", fix="run pip install '.[web]' in the checkout"
-        )
     if config.broker is not None:
         from target.events.mqtt import EventBus  # imported lazily, as in a start
 

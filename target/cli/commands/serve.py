@@ -139,9 +139,7 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
         help="directory for metadata, default volume files and the settings of pairvol init and pairvol"
         " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
     )
-    parser.add_argument(
-        "--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra (http.listen)"
-    )
+    parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here (http.listen)")
     parser.add_argument("--http-token-file", metavar="FILE", help="file with the web UI's password (http.token_file)")
     parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
     parser.add_argument(

@@ -11,14 +11,15 @@ from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
 from target.cli.command import LocalCommand
+from target.cli.systemd import ARRAY_SERVICE
 from target.management.setup.options import LINK_PORT, WITNESS_OPTIONS
 
 _EPILOG = """\
 example:
-  w$ pairvol witness serve --address 192.0.2.9
-  a$ pairvol init berlin --address 192.0.2.1 --witness WITNESS_TOKEN
-  b$ pairvol join paris --address 192.0.2.2 JOIN_TOKEN
-  Then start pairvol serve at both sites, and continue with pairvol volume add and pairvol host add.
+  w$ sudo pairvol witness serve --systemd --address 192.0.2.9
+  a$ sudo pairvol init --systemd berlin --address 192.0.2.1 --witness WITNESS_TOKEN
+  b$ sudo pairvol join --systemd paris --address 192.0.2.2 JOIN_TOKEN
+  Continue with pairvol volume add and pairvol host add. Without --systemd, first start pairvol serve at both sites.
 
 Both commands can be repeated. A join token works once, and expires after 24 hours.
 
@@ -74,7 +75,8 @@ def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--link-port", type=parse_port, metavar="N", help=f"for replication and joins (default: {LINK_PORT})"
     )
-    parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here; needs the web extra")
+    ARRAY_SERVICE.add_option(parser)
+    parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here")
 
 
 def parse_port(text: str) -> int:
@@ -92,6 +94,8 @@ def _format_settings(result: JsonObject) -> Iterator[str]:
     if result["http"]:
         password = f", password in {file}" if (file := result["http_password_file"]) else ""
         yield f"  web UI   http://{result['http']}/{password}"
+    if service := result.get("service"):
+        yield f"  service  {service}, running and enabled at boot"
     if result.get("volumes"):
         yield f"  volumes  {', '.join(result['volumes'])}; {result['peer_site']} copies them once this array runs"
 
@@ -120,14 +124,20 @@ def _format_result(result: JsonObject) -> Iterator[str]:
     if result.get("token"):
         expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result["expires_at"]))
         yield f"At the second site, run this with its name and address. The token works once, until {expiry}:"
-        yield f"  pairvol join SITE --address IP {result['token']}"
+        command = "sudo pairvol join --systemd" if result.get("service") else "pairvol join"
+        yield f"  {command} SITE --address IP {result['token']}"
 
 
 def run_setup(args: argparse.Namespace) -> int:
     """Run ``init``, ``join`` or ``site token``."""
     from target.management.setup.command_line import run_command  # slow to import; other site commands do not need it
 
+    if is_service := getattr(args, "systemd", False):
+        ARRAY_SERVICE.check(args.state_dir or default_state_dir())
     result = run_command(args)
+    if is_service:
+        ARRAY_SERVICE.start()
+        result |= {"is_running": True, "service": ARRAY_SERVICE.name}
     print(json.dumps(result, indent=2) if args.json else "\n".join(_format_result(result)))
     return 0
 

@@ -16,6 +16,7 @@ from storage_model.process.standard_streams import print_checked
 from target.cli.client import array_command
 from target.cli.command import LocalCommand
 from target.cli.commands.setup import parse_port
+from target.cli.systemd import WITNESS_SERVICE
 from target.management.setup.options import WITNESS_PORT
 from target.management.setup.token import WitnessToken
 
@@ -42,7 +43,9 @@ def _add_serve_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--port", type=parse_port, metavar="N", help=f"default: {WITNESS_PORT}; remembered")
     parser.add_argument("--listen", metavar="IP", help="the local address behind NAT (default: --address); remembered")
     _add_state_dir(parser)
-    parser.add_argument("--insecure", action="store_true", help="for tests on loopback: no TLS and no token")
+    modes = parser.add_mutually_exclusive_group()
+    WITNESS_SERVICE.add_option(modes)
+    modes.add_argument("--insecure", action="store_true", help="for tests on loopback: no TLS and no token")
 
 
 def _serve(args: argparse.Namespace) -> int:
@@ -53,20 +56,27 @@ def _serve(args: argparse.Namespace) -> int:
     if args.insecure:
         asyncio.run(serve_insecurely(path, args.listen or args.address or "127.0.0.1", args.port or WITNESS_PORT))
         return 0
+    if args.systemd:
+        WITNESS_SERVICE.check(path)
     directory = WitnessDirectory(path)
     token = directory.prepare(args.address, args.port, args.listen)
+    if args.systemd:
+        WITNESS_SERVICE.start()
+        print(f"The witness is running at {token.address}, as the service {WITNESS_SERVICE.name}.")
+        print(_format_token(token, "sudo pairvol", "init --systemd"))
+        return 0
     hint = f"To print its token, run: pairvol witness token --state-dir {shlex.quote(str(path))}"
     text = hint if is_service() else _format_token(token)
     asyncio.run(directory.serve(lambda: print_checked(f"The witness is running at {token.address}.", text)))
     return 0
 
 
-def _format_token(token: WitnessToken) -> str:
+def _format_token(token: WitnessToken, program: str = "pairvol", init: str = "init") -> str:
     return (
         "Keep its token secret. If both sites are already set up, run this at one of them:\n"
-        f"  pairvol witness set {token.encode()}\n"
+        f"  {program} witness set {token.encode()}\n"
         "Otherwise, run this at the first site, with its name and address:\n"
-        f"  pairvol init SITE --address IP --witness {token.encode()}"
+        f"  {program} {init} SITE --address IP --witness {token.encode()}"
     )
 
 

@@ -2,7 +2,6 @@
 
 import argparse
 import asyncio
-import importlib.util
 import os
 import sys
 from dataclasses import replace
@@ -21,6 +20,7 @@ from target.management.setup.bundle import Bundle
 from target.management.setup.options import WITNESS_OPTIONS
 from target.management.setup.token import JoinToken
 from target.management.setup.witness_access import check_built_in_witness, check_etcd, find_token, resolve_token
+from target.volumes.block_device import find_stable_path
 
 
 def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
@@ -31,8 +31,6 @@ def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
             " 192.0.2.1; ports are set with --iscsi-port and --link-port"
         )
     http = None if args.http is None else parse_address(args.http, "--http")
-    if http is not None and importlib.util.find_spec("prometheus_client") is None:
-        raise UserError("--http needs the package prometheus_client", fix="run pip install '.[web]' in the checkout")
     return commands.SiteOptions(check_name(args.site, "SITE"), host, args.iscsi_port, args.link_port, http)
 
 
@@ -61,7 +59,7 @@ def _parse_files(texts: list[str]) -> dict[str, str]:
         name, _, path = text.partition("=")
         if not path:
             raise UserError(f"--file {text}: give VOLUME=PATH, such as db=/dev/vg0/db")
-        files[name] = path = os.path.abspath(path)
+        files[name] = path = find_stable_path(path)
         if os.path.isdir(path) or not os.path.exists(path if path.startswith("/dev/") else os.path.dirname(path)):
             raise UserError(f"--file {text}: give a block device, or a file in an existing directory")
     return files

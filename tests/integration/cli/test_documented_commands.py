@@ -40,6 +40,8 @@ _SYSTEM_PAGES = (
     "target/docs/decommissioning.md",
     "target/docs/migrating.md",
     "target/docs/recovery.md",
+    "target/docs/installation.md",
+    "target/docs/tutorial.md",
     "target/docs/running-two-sites.md",
     "target/docs/snapshots.md",
     "target/docs/witness.md",

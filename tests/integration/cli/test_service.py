@@ -12,11 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ROOT
+from target.cli.systemd import UNITS
 from tests.support.array_command import ANY, run
 from tests.support.array_process import running_array
-
-UNITS = ROOT / "scripts" / "service"
 
 
 @pytest.mark.parametrize("program", ["serve", "shim"])
@@ -68,7 +66,8 @@ def test_unit_files_are_valid_and_hardened(require_tool: Callable[[str], str], t
         text = unit.read_text().replace("/usr/local/bin/", "/bin/true ")
         copy = tmp_path / unit.name
         copy.write_text(text)
-        for arguments in (["verify", "--man=no"], ["security", "--offline=true", "--threshold=20"]):  # of 100
+        exposure = 28 if unit.stem == "pairvol" else 20  # of 100; the array may open any file or block device
+        for arguments in (["verify", "--man=no"], ["security", "--offline=true", f"--threshold={exposure}"]):
             result = subprocess.run([analyze, *arguments, copy], capture_output=True, text=True, timeout=30)
             assert result.returncode == 0, result.stdout + result.stderr
 

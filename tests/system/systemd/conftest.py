@@ -1,6 +1,6 @@
-"""A container with a real systemd. Needs root.
+"""A machine with a real systemd, on which ``scripts/install`` has run. Needs root.
 
-It runs Debian testing. ``PAIRVOL_SYSTEMD_SUITE=bookworm`` selects Debian 12, which has systemd 252.
+It runs Debian 13. ``PAIRVOL_SYSTEMD_SUITE=bookworm`` selects Debian 12, which has systemd 252.
 """
 
 import os
@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 
 from tests.system.linux.guest_files import GuestFilesMissing
-from tests.system.systemd.container import UNITS, Container, booted
 from tests.system.systemd.debian_root import debian_root
+from tests.system.systemd.machine import SOURCE, USER, Machine, fresh_machine
 
 
 @pytest.fixture(scope="package")
@@ -24,7 +24,7 @@ def root(require_root: None, require_tool: Callable[[str], str], pytestconfig: p
         with pytestconfig.pluginmanager.get_plugin("capturemanager").global_and_fixture_disabled():  # type: ignore[union-attr]
             print(f"\n{line}", end="", flush=True)
 
-    suite = os.environ.get("PAIRVOL_SYSTEMD_SUITE", "testing")
+    suite = os.environ.get("PAIRVOL_SYSTEMD_SUITE", "trixie")
     try:
         with debian_root(require_tool("debootstrap"), suite, progress) as path:
             yield path
@@ -33,23 +33,23 @@ def root(require_root: None, require_tool: Callable[[str], str], pytestconfig: p
 
 
 @pytest_asyncio.fixture(scope="package", loop_scope="session")
-async def booted_container(root: Path, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Container]:
-    async with booted(root, tmp_path_factory.mktemp("systemd")) as container:
-        for unit in UNITS.glob("*.service"):
-            container.write(f"/etc/systemd/system/{unit.name}", unit.read_text())
-        yield container
+async def installed_machine(root: Path, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Machine]:
+    async with fresh_machine(root, "berlin", tmp_path_factory.mktemp("systemd")) as machine:
+        machine.run(f"sudo {SOURCE}/scripts/install", user=USER, is_online=True)
+        machine.run("systemd-sysusers --inline 'u pairvol -'")  # as --systemd does, which not every test uses
+        yield machine
 
 
 @pytest.fixture
-def container(booted_container: Container) -> Iterator[Container]:
-    """The container with the shipped units installed and stopped, and without configuration, drop-ins or state."""
-    cursor = booted_container.run("journalctl --sync; journalctl -n 1 -o cat --show-cursor").rpartition("cursor: ")[2]
-    yield booted_container
-    booted_container.run(
-        "systemctl stop pairvol-shim pairvol; systemctl reset-failed;"
-        "rm -rf /etc/pairvol /etc/systemd/system/pairvol-*.d /var/lib/private/pairvol /var/lib/pairvol;"
+def machine(installed_machine: Machine) -> Iterator[Machine]:
+    """The machine with its units stopped, and without configuration, drop-ins or state. It has the host's network."""
+    cursor = installed_machine.run("journalctl --sync; journalctl -n 1 -o cat --show-cursor").rpartition("cursor: ")[2]
+    yield installed_machine
+    installed_machine.run(
+        "systemctl disable --now pairvol-shim pairvol pairvol-witness || true; systemctl reset-failed;"
+        "rm -rf /etc/pairvol /etc/systemd/system/pairvol*.d /var/lib/pairvol /var/lib/pairvol-witness;"
         "systemctl daemon-reload"
     )
-    journal = booted_container.run(f"journalctl --sync; journalctl --after-cursor='{cursor}'")
+    journal = installed_machine.run(f"journalctl --sync; journalctl --after-cursor='{cursor}'")
     print(journal)  # pytest shows it if the test has failed
     assert "Traceback" not in journal

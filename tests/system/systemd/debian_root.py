@@ -1,23 +1,19 @@
 """A minimal Debian root file system with systemd and Python, built once with debootstrap and cached."""
 
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from importlib.metadata import version
 from pathlib import Path
 
 from tests.system.linux.guest_files import GuestFilesMissing, cached, debian_mirror
 
-# The compiled dependencies without a pure-Python fallback must match the root's Python.
+# As on a default installation, Python has neither pip nor ensurepip.
 # dbus satisfies a virtual dependency of systemd-container, which debootstrap cannot resolve by itself.
 PACKAGES = (
-    *("systemd", "systemd-container", "dbus", "python3", "python3-crc32c", "python3-cryptography"),
-    "python3-cffi-backend",  # provides a virtual package, which debootstrap cannot resolve
+    *("systemd", "systemd-container", "dbus", "python3", "ca-certificates"),
+    *("sudo", "man-db", "bash-completion", "e2fsprogs"),
 )
-WHEELS = (f"msgspec=={version('msgspec')}",)
-"""The compiled dependencies that come from PyPI, because Debian 12 lacks them."""
 BUILD_TIMEOUT_SECONDS = 600
 _STAGES = ("Retrieving InRelease", "Unpacking required", "Unpacking the base", "Configuring the base", "installed")
 
@@ -26,7 +22,7 @@ Progress = Callable[[str], None]
 
 def debian_root(debootstrap: str, suite: str, progress: Progress) -> AbstractContextManager[Path]:
     """Return a context with the root's directory, which the caller must not modify. Raises GuestFilesMissing."""
-    return cached(f"systemd-{suite}", (*PACKAGES, *WHEELS), lambda home: _build(debootstrap, suite, home, progress))
+    return cached(f"systemd-{suite}", PACKAGES, lambda home: _build(debootstrap, suite, home, progress))
 
 
 def _build(debootstrap: str, suite: str, home: Path, progress: Progress) -> None:
@@ -55,19 +51,5 @@ def _build(debootstrap: str, suite: str, home: Path, progress: Progress) -> None
             raise GuestFilesMissing(f"{' '.join(command)}: status {process.returncode}\n{details}")
         for package in root.glob("var/cache/apt/archives/*.deb"):
             package.unlink()
-        _install_wheels(root)
         root.chmod(0o755)
         root.rename(home)
-
-
-def _install_wheels(root: Path) -> None:
-    python = (root / "usr/bin/python3").readlink().name  # such as python3.11
-    command = [
-        *(sys.executable, "-m", "pip", "install", "--no-deps", "--only-binary=:all:", "--no-compile"),
-        f"--python-version={python.removeprefix('python')}",
-        f"--target={root}/usr/local/lib/{python}/dist-packages",
-        *WHEELS,
-    ]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=BUILD_TIMEOUT_SECONDS, umask=0o022)
-    if result.returncode:
-        raise GuestFilesMissing(f"{' '.join(command)}: status {result.returncode}\n{result.stderr[-2000:]}")

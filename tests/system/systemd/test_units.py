@@ -1,9 +1,10 @@
-"""The units and drop-ins of scripts/service under a real systemd."""
+"""``scripts/install``, ``--systemd`` and the units under a real systemd."""
 
 import errno
 import json
 import os
 import re
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -18,13 +19,16 @@ from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.processes import free_port
 from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
+from target.cli.systemd import UNITS
 from tests.support.loop_device import AttachLoop
+from tests.support.pages import page
 from tests.support.pair_of_arrays import write_cdb
-from tests.system.systemd.container import TIMEOUT_SECONDS, UNITS, Container
+from tests.system.systemd.machine import SOURCE, TIMEOUT_SECONDS, USER, Machine
 
-ARRAY, SHIM = "pairvol serve", "pairvol shim"
+ARRAY, SHIM = "pairvol", "pairvol-shim"
 VOLUME = '[[volumes]]\nname = "data"\nsize = "16MiB"\n'
 CHAP_RULE = '[[access]]\nchap_user = "host"\nchap_secret_file = "$CREDENTIALS_DIRECTORY/chap"\n'
+HOST = "iqn.2026-11.org.example:host"
 SECRET = "correct horse battery"
 CHAP = ChapCredentials("host", Secret(SECRET.encode()))
 DATA = os.urandom(1 << 20)
@@ -37,23 +41,25 @@ def port() -> int:
     return free_port()
 
 
-def configure(container: Container, port: int, sections: str = VOLUME) -> None:
-    container.write("/etc/pairvol/array.toml", f'[array]\nportals = ["127.0.0.1:{port}"]\n{sections}')
+def configure(machine: Machine, port: int, sections: str = VOLUME) -> None:
+    machine.write("/etc/pairvol/array.toml", f'[array]\nportals = ["127.0.0.1:{port}"]\n{sections}')
 
 
-def add_drop_in(container: Container, unit: str, text: str) -> None:
-    container.write(f"/etc/systemd/system/{unit}.service.d/test.conf", text)
-    container.run("systemctl daemon-reload")
+def add_drop_in(machine: Machine, unit: str, text: str) -> None:
+    machine.write(f"/etc/systemd/system/{unit}.service.d/test.conf", text)
+    machine.run("systemctl daemon-reload")
 
 
-def add_credential(container: Container) -> None:
-    container.write("/etc/pairvol/secrets/chap", SECRET, "600")
-    add_drop_in(container, ARRAY, (UNITS / "credentials.conf").read_text())
+def add_credential(machine: Machine) -> None:
+    machine.write("/etc/pairvol/secrets/chap", SECRET, "600")
+    add_drop_in(
+        machine, ARRAY, "[Service]\nLoadCredential=chap:/etc/pairvol/secrets/chap\nRefreshOnReload=credentials\n"
+    )
 
 
 @asynccontextmanager
 async def logged_in(port: int, chap: ChapCredentials | None = None) -> AsyncIterator[IscsiSession]:
-    session = await IscsiSession.connect("127.0.0.1", port, timeout=TIMEOUT_SECONDS, chap=chap)
+    session = await IscsiSession.connect("127.0.0.1", port, None, HOST, timeout=TIMEOUT_SECONDS, chap=chap)
     try:
         await session.execute(0, bytes(6))  # clears the power-on unit attention
         yield session
@@ -77,112 +83,202 @@ async def count_luns(port: int) -> int:
         return int.from_bytes(outcome.data_in[:4]) // 8
 
 
-async def test_data_survives_a_restart(container: Container, port: int) -> None:
-    configure(container, port)
-    container.run(f"systemctl start {ARRAY}")
+async def test_data_survives_a_restart(machine: Machine, port: int) -> None:
+    configure(machine, port)
+    machine.run(f"systemctl start {ARRAY}")
     await assert_data(port, write=True)
-    container.run(f"systemctl stop {ARRAY}")
-    assert container.show(ARRAY, "Result") == "success"
-    container.run(f"systemctl start {ARRAY}")
+    machine.run(f"systemctl stop {ARRAY}")
+    assert machine.show(ARRAY, "Result") == "success"
+    machine.run(f"systemctl start {ARRAY}")
     await assert_data(port)
-    assert container.show(ARRAY, "NRestarts") == "0"
+    assert machine.show(ARRAY, "NRestarts") == "0"
 
 
-@pytest.mark.parametrize("has_run_before", [False, True])
-async def test_site_that_root_has_initialised_is_served_and_joined(
-    container: Container, tmp_path: Path, has_run_before: bool
+def init_command(port: int) -> str:
+    return f"pairvol init berlin --systemd --address 127.0.0.1 --iscsi-port {port} --link-port {free_port()}"
+
+
+def refusal(machine: Machine, command: str) -> str:
+    """Run a command of the user that must fail with one line, and return that line."""
+    result = machine.attempt(command, user=USER)
+    assert result.returncode == 2 and result.stderr.count("\n") == 1, result.stdout + result.stderr
+    return result.stderr
+
+
+def test_installation_has_manual_pages_and_completions_and_leaves_the_source_alone(machine: Machine) -> None:
+    assert "--systemd" in machine.run("man pairvol", user=USER)
+    load = ". /usr/share/bash-completion/bash_completion; _completion_loader pairvol || true"
+    assert "_shtab_pairvol" in machine.run(f"{load}; complete -p pairvol", user=USER)
+    assert machine.run(f"find {SOURCE} -user root") == ""
+
+
+async def test_init_starts_the_service_once_and_the_site_can_be_joined(
+    machine: Machine, port: int, tmp_path: Path
 ) -> None:
-    if has_run_before:  # then systemd has created the directory, for the dynamic user
-        add_drop_in(container, ARRAY, "[Service]\nRestart=no\n")
-        assert container.attempt(f"systemctl start {ARRAY}").returncode != 0
-        assert "with pairvol init" in container.journal(ARRAY)
-    container.run(f"pairvol init berlin --address 127.0.0.1 --iscsi-port {free_port()} --link-port {free_port()}")
-    container.run(f"systemctl start {ARRAY}")
-    paris = ManagedSite(tmp_path, "paris")
-    assert (await paris.join(json.loads(container.run("pairvol site token --json"))["token"]))["status"] == "joined"
-    container.run(f"systemctl reload {ARRAY}; systemctl restart {ARRAY}")
-    assert 'peer_site = "paris"' in container.run("pairvol config show")
+    machine.run(init := f"sudo {init_command(port)}", user=USER)
+    assert (machine.show(ARRAY, "ActiveState"), machine.show(ARRAY, "UnitFileState")) == ("active", "enabled")
+    pid = machine.show(ARRAY, "MainPID")
+    token = json.loads(machine.run(f"{init} --json", user=USER))["token"]
+    assert machine.show(ARRAY, "MainPID") == pid
+    assert (await ManagedSite(tmp_path, "paris").join(token))["status"] == "joined"
+    machine.run(f"systemctl reload {ARRAY}; systemctl stop {ARRAY}; {init}")
+    assert 'peer_site = "paris"' in machine.run("pairvol config show")
+    assert "use sudo" in refusal(machine, "pairvol status")
 
 
-async def test_killed_array_is_restarted_with_its_data(container: Container, port: int) -> None:
-    configure(container, port)
-    container.run(f"systemctl start {ARRAY}")
+def test_systemd_option_is_refused_before_anything_changes(machine: Machine, port: int) -> None:
+    init = init_command(port)
+    assert "needs root; repeat the command with sudo" in refusal(machine, init)
+    assert "not in /srv/state; omit --state-dir" in refusal(machine, f"sudo {init} --state-dir /srv/state")
+    without_systemd = f"sudo unshare --mount sh -c 'mount -t tmpfs tmpfs /run; {init}'"
+    assert "systemd does not run" in refusal(machine, without_systemd)
+    assert "run sudo scripts/install" in refusal(machine, f"sudo PYTHONDONTWRITEBYTECODE=1 PYTHONPATH={SOURCE} {init}")
+    machine.run(f"for each in /var/lib/pairvol /srv/state ~{USER}/.local/state; do test ! -e $each; done")
+
+
+def test_failed_start_names_its_cause_and_can_be_corrected(machine: Machine) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other_target:
+        line = refusal(machine, f"sudo {init_command(other_target.getsockname()[1])}")
+    assert "pairvol.service did not start" in line and "in use" in line
+    machine.run(init_command(free_port()))
+
+
+async def test_killed_array_is_restarted_with_its_data(machine: Machine, port: int) -> None:
+    configure(machine, port)
+    machine.run(f"systemctl start {ARRAY}")
     await assert_data(port, write=True)
-    container.run(f"kill -9 {container.show(ARRAY, 'MainPID')}")
+    machine.run(f"kill -9 {machine.show(ARRAY, 'MainPID')}")
     await wait_until(
-        lambda: container.show(ARRAY, "NRestarts") == "1" and container.show(ARRAY, "ActiveState") == "active",
+        lambda: machine.show(ARRAY, "NRestarts") == "1" and machine.show(ARRAY, "ActiveState") == "active",
         within=TIMEOUT_SECONDS,
     )
     await assert_data(port)
-    container.run(f"systemctl reload {ARRAY}")
+    machine.run(f"systemctl reload {ARRAY}")
 
 
 @pytest.mark.parametrize("unit", [ARRAY, SHIM])
-def test_system_call_outside_the_filter_fails_without_killing(container: Container, unit: str) -> None:
+def test_system_call_outside_the_filter_fails_without_killing(machine: Machine, unit: str) -> None:
     probe = "import ctypes; libc = ctypes.CDLL(None, use_errno=True); libc.swapoff(None); exit(ctypes.get_errno())"
     settings = "Type=oneshot\nRestart=no\nExecStart="
-    add_drop_in(container, unit, f'[Service]\n{settings}\nExecStart=python3 -c "{probe}"\n')
-    container.attempt(f"systemctl start {unit}")
-    assert (container.show(unit, "Result"), container.show(unit, "ExecMainStatus")) == ("exit-code", str(errno.ENOSYS))
+    add_drop_in(machine, unit, f'[Service]\n{settings}\nExecStart=python3 -c "{probe}"\n')
+    machine.attempt(f"systemctl start {unit}")
+    assert (machine.show(unit, "Result"), machine.show(unit, "ExecMainStatus")) == ("exit-code", str(errno.ENOSYS))
 
 
-async def test_chap_secret_is_read_from_a_credential_at_start_and_reload(container: Container, port: int) -> None:
-    configure(container, port, VOLUME + CHAP_RULE)
-    add_credential(container)
-    container.run(f"systemctl start {ARRAY}; systemctl reload {ARRAY}")
+async def test_chap_secret_is_read_from_a_credential_at_start_and_reload(machine: Machine, port: int) -> None:
+    configure(machine, port, VOLUME + CHAP_RULE)
+    add_credential(machine)
+    machine.run(f"systemctl start {ARRAY}; systemctl reload {ARRAY}")
     await assert_data(port, CHAP, write=True)
-    container.write("/etc/pairvol/secrets/chap", "some other secret", "600")
-    can_refresh = container.show(ARRAY, "RefreshOnReload") != ""  # systemd 252 does not have this property
-    container.run(f"systemctl {'reload' if can_refresh else 'restart'} {ARRAY}")
+    machine.write("/etc/pairvol/secrets/chap", "some other secret", "600")
+    can_refresh = machine.show(ARRAY, "RefreshOnReload") != ""  # systemd 252 and 257 lack this property
+    machine.run(f"systemctl {'reload' if can_refresh else 'restart'} {ARRAY}")
     await assert_data(port, ChapCredentials("host", Secret(b"some other secret")))
     with pytest.raises(LoginRefused):
         await assert_data(port, CHAP)
 
 
-async def test_block_device_is_served_with_the_drop_in(
-    container: Container, port: int, attach_loop: AttachLoop
+def add_device(machine: Machine, device: Path, name: str) -> None:
+    """Do as the kernel and udev do for a new disk, which they do not in a container."""
+    number = device.stat().st_rdev
+    machine.run(
+        f"rm -f /dev/sd?; mknod -m 660 /dev/{name} b {os.major(number)} {os.minor(number)}; chgrp disk /dev/{name};"
+        f"mkdir -p /dev/disk/by-id; ln -sf ../../{name} /dev/disk/by-id/wwn-0x5000"
+    )
+
+
+def add_volume(machine: Machine, path: str) -> None:
+    machine.run(f"sudo pairvol volume add data 4M --lun 0 --file {path}", user=USER)
+    machine.run(f"pairvol host add {HOST} --no-chap --volume data")
+
+
+@pytest.mark.parametrize("path", [f"/home/{USER}/new.img", "/root/old.img", "/srv/new.img", "/var/tmp/new.img"])
+async def test_volume_in_any_directory_survives_a_restart_with_its_snapshot(
+    machine: Machine, port: int, path: str
+) -> None:
+    machine.run(f"{init_command(port)}; umask 077; truncate -s 4M /root/old.img")
+    add_volume(machine, path)
+    await assert_data(port, write=True)
+    machine.run(f"pairvol snapshot create data one; systemctl restart {ARRAY}; pairvol health")
+    await assert_data(port)
+    assert (machine.root / path[1:]).read_bytes().startswith(DATA)
+
+
+@pytest.mark.parametrize("is_mounted", [False, True], ids=["renamed device", "mount"])
+async def test_disk_that_appears_after_the_start_is_served(
+    machine: Machine, port: int, attach_loop: AttachLoop, is_mounted: bool
 ) -> None:
     device = attach_loop()
-    number = device.stat().st_rdev
-    container.run(f"mknod -m 660 {device} b {os.major(number)} {os.minor(number)}; chgrp disk {device}")
-    configure(container, port, f'[[volumes]]\nname = "data"\nfile = "{device}"\n')
-    add_drop_in(container, ARRAY, (UNITS / "block-device.conf").read_text().replace("/dev/vg0/data", str(device)))
-    container.run(f"systemctl start {ARRAY}")
+    machine.run(f"{init_command(port)}; pairvol volume add other 1M --lun 1")
+    add_device(machine, device, "sdb")
+    if is_mounted:
+        machine.run("mkfs.ext4 -q /dev/sdb; mount /dev/sdb /mnt")
+    add_volume(machine, "/mnt/data.img" if is_mounted else "/dev/sdb")
     await assert_data(port, write=True)
-    container.run(f"systemctl restart {ARRAY}")
+    machine.run(f"systemctl stop {ARRAY}; umount /mnt || true; rm -r /dev/sdb /dev/disk; systemctl start {ARRAY}")
+    assert "offline" in machine.attempt("pairvol health").stdout
+    add_device(machine, device, "sdc")
+    if is_mounted:
+        machine.run("mount /dev/sdc /mnt")
+    await wait_until(lambda: machine.attempt("pairvol health").returncode == 0, within=30)
     await assert_data(port)
-    assert device.read_bytes().startswith(DATA)
+    machine.run(f"systemctl stop {ARRAY}; umount /mnt || true")
 
 
-async def test_accepted_reload_is_in_force_when_systemctl_returns(container: Container, port: int) -> None:
-    configure(container, port)
-    container.run(f"systemctl start {ARRAY}")
-    configure(container, port, VOLUME + VOLUME.replace("data", "more"))
-    container.run(f"systemctl reload {ARRAY}")
+async def test_unreachable_volume_path_is_refused_with_its_cause(
+    machine: Machine, port: int, attach_loop: AttachLoop
+) -> None:
+    def check(path: str, expected: str) -> None:
+        assert expected in refusal(machine, f"sudo pairvol volume add data 4M --file {path}")
+
+    machine.run(f"{init_command(port)}; mkdir -p /media/cd; mount -t tmpfs -o ro tmpfs /media/cd")
+    add_device(machine, attach_loop(), "sdb")
+    check("/usr/local/x.img", "unit makes /usr/local read-only; choose another directory")
+    check("/media/cd/x.img", "read-only file system; mount it read-write")
+    check("/srv/none/x.img", "no such directory; create or mount /srv/none")
+    check("/dev/sdz", "no such device")
+    (confinement,) = (each.text for each in page("target/docs/installation.md").blocks if each.language == "ini")
+    add_drop_in(machine, ARRAY, confinement)
+    machine.run(f"systemctl restart {ARRAY}; pairvol volume add inside 1M; pairvol snapshot create inside one")
+    check("/srv/x.img", "unit makes /srv read-only")
+    check(f"/home/{USER}/x.img", f"unit hides /home/{USER}")
+    check("/dev/sdb", "unit hides /dev")
+    add_drop_in(machine, ARRAY, "[Service]\nAmbientCapabilities=\n")
+    machine.run(f"systemctl restart {ARRAY}")
+    check("/srv/x.img", "/srv is read-only for the array's user pairvol")
+    check(f"/home/{USER}/x.img", f"user pairvol may not enter /home/{USER}")
+    check("/dev/sdb", "user pairvol may not read it")
+
+
+async def test_accepted_reload_is_in_force_when_systemctl_returns(machine: Machine, port: int) -> None:
+    configure(machine, port)
+    machine.run(f"systemctl start {ARRAY}")
+    configure(machine, port, VOLUME + VOLUME.replace("data", "more"))
+    machine.run(f"systemctl reload {ARRAY}")
     assert await count_luns(port) == 2
 
 
-async def test_refused_reload_fails_and_keeps_the_old_configuration(container: Container, port: int) -> None:
-    configure(container, port)
-    container.run(f"systemctl start {ARRAY}")
-    pid, two_volumes = container.show(ARRAY, "MainPID"), VOLUME + VOLUME.replace("data", "more")
+async def test_refused_reload_fails_and_keeps_the_old_configuration(machine: Machine, port: int) -> None:
+    configure(machine, port)
+    machine.run(f"systemctl start {ARRAY}")
+    pid, two_volumes = machine.show(ARRAY, "MainPID"), VOLUME + VOLUME.replace("data", "more")
     for sections, reason in (
         (two_volumes + "[", "not TOML"),
         (two_volumes + '[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:0"]', "portal group 2 cannot be added"),
         (two_volumes + 'file = "/usr/more.img"', "/usr/more.img"),
     ):
-        configure(container, port, sections)
-        assert container.attempt(f"systemctl reload {ARRAY}").returncode != 0
-        assert re.search(f"configuration not reloaded.*{reason}", container.journal(ARRAY))
-        assert (container.show(ARRAY, "ActiveState"), container.show(ARRAY, "MainPID")) == ("active", pid)
+        configure(machine, port, sections)
+        assert machine.attempt(f"systemctl reload {ARRAY}").returncode != 0
+        assert re.search(f"configuration not reloaded.*{reason}", machine.journal(ARRAY))
+        assert (machine.show(ARRAY, "ActiveState"), machine.show(ARRAY, "MainPID")) == ("active", pid)
         assert await count_luns(port) == 1
 
 
-async def test_web_ui_is_served_with_a_password_from_a_credential(container: Container, port: int) -> None:
+async def test_web_ui_is_served_with_a_password_from_a_credential(machine: Machine, port: int) -> None:
     address = f"127.0.0.1:{free_port()}"
-    configure(container, port, f'{VOLUME}[http]\nlisten = "{address}"\ntoken_file = "$CREDENTIALS_DIRECTORY/chap"\n')
-    add_credential(container)
-    container.run(f"systemctl start {ARRAY}")
+    configure(machine, port, f'{VOLUME}[http]\nlisten = "{address}"\ntoken_file = "$CREDENTIALS_DIRECTORY/chap"\n')
+    add_credential(machine)
+    machine.run(f"systemctl start {ARRAY}")
     async with aiohttp.ClientSession(f"http://{address}") as client:
         async with client.get("/") as response:
             assert response.status == 401
@@ -191,10 +287,10 @@ async def test_web_ui_is_served_with_a_password_from_a_credential(container: Con
                 assert expected in await response.text()
 
 
-async def test_shim_waits_for_the_array_and_relays_with_chap(container: Container, port: int) -> None:
-    configure(container, port, VOLUME + CHAP_RULE)
-    add_credential(container)
-    container.write("/etc/pairvol/secrets/shim", SECRET, "600")
+async def test_shim_waits_for_the_array_and_relays_with_chap(machine: Machine, port: int) -> None:
+    configure(machine, port, VOLUME + CHAP_RULE)
+    add_credential(machine)
+    machine.write("/etc/pairvol/secrets/shim", SECRET, "600")
     documented = re.findall(r"^#   ((?:LoadCredential|Environment)=.+)", (UNITS / f"{SHIM}.service").read_text(), re.M)
     shim_port = free_port()
     settings = [
@@ -202,10 +298,27 @@ async def test_shim_waits_for_the_array_and_relays_with_chap(container: Containe
         f"Environment=LISTEN=127.0.0.1:{shim_port} ARRAY=127.0.0.1:{port}",
         "RestartSec=0",  # reaches the default start limit quickly
     ]
-    add_drop_in(container, SHIM, "\n".join(["[Service]", *settings]))
-    container.run(f"systemctl start --no-block {SHIM}")
-    await wait_until(lambda: int(container.show(SHIM, "NRestarts")) > 5, within=TIMEOUT_SECONDS)
-    container.run(f"systemctl start {ARRAY}")
-    await wait_until(lambda: container.show(SHIM, "ActiveState") == "active", within=TIMEOUT_SECONDS)
+    add_drop_in(machine, SHIM, "\n".join(["[Service]", *settings]))
+    machine.run(f"systemctl start --no-block {SHIM}")
+    await wait_until(lambda: int(machine.show(SHIM, "NRestarts")) > 5, within=TIMEOUT_SECONDS)
+    machine.run(f"systemctl start {ARRAY}")
+    await wait_until(lambda: machine.show(SHIM, "ActiveState") == "active", within=TIMEOUT_SECONDS)
     await assert_data(shim_port, CHAP, write=True)
     await assert_data(port, CHAP)
+
+
+async def test_upgrade_keeps_the_service_running_and_removal_keeps_the_data(machine: Machine, port: int) -> None:
+    """This test is the last one, because it removes the installation."""
+    machine.run(init_command(port))
+    add_volume(machine, "/srv/kept.img")
+    await assert_data(port, write=True)
+    machine.run(f"sed -i 's/^Description=.*/& 2/' {SOURCE}/target/cli/units/pairvol.service", user=USER)
+    assert "systemctl restart pairvol" in machine.run(f"sudo {SOURCE}/scripts/install", user=USER, is_online=True)
+    await assert_data(port)
+    machine.run(f"systemctl restart {ARRAY}; {init_command(port).partition(' --link-port')[0]}")
+    assert machine.show(ARRAY, "Description").endswith(" 2")  # --systemd has written the unit of the new package
+    await assert_data(port)
+    machine.run(f"sudo {SOURCE}/scripts/install --uninstall", user=USER)
+    assert machine.show(ARRAY, "ActiveState") == "inactive"
+    assert machine.run("find /usr/local /etc/systemd -name '*pairvol*'") == ""
+    assert (machine.root / "srv/kept.img").read_bytes().startswith(DATA)
