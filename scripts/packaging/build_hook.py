@@ -62,7 +62,7 @@ def _linked(path: Path, seen: set[Path]) -> Iterator[Path]:
 
     Directories yield their files.
     """
-    if path in seen:
+    if path in seen or not path.exists():  # a broken link must not prevent the installation
         return
     seen.add(path)
     if path.is_dir():
