@@ -143,10 +143,6 @@ async def reader(root: Path, tmp_path: Path, require_tool: Callable[[str], str])
                 configure_network(pid, f"address add {address}/24 dev eth0", "link set eth0 up")
                 machines[name] = await stack.enter_async_context(fresh_machine(root, name, tmp_path / name, pid))
             yield Reader(machines, bridge)
-            for machine in machines.values():
-                journal = machine.run("journalctl")
-                (tmp_path / f"{machine.name}.log").write_text(journal)
-                assert "Traceback" not in journal
 
 
 async def reboot_all(reader: Reader) -> None:
@@ -189,6 +185,7 @@ async def test_tutorial_survives_a_failover_and_a_reboot(reader: Reader, attach_
     host.acknowledged.append(host.acknowledged[-1] + 1000)
     assert not await host.has_records(host.paths[0]), "a missing record goes unnoticed"
     assert not reader.mismatches
+    assert all("Traceback" not in machine.run("journalctl") for machine in reader.machines.values())
 
 
 async def check_late_disks(reader: Reader, host: Host, device: Path) -> None:
