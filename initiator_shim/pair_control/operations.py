@@ -357,7 +357,7 @@ async def _take_over_group(
     forced = any(plan.method is TakeoverMethod.FORCE for _, plan in pending)
     # A claim applies to the addressed pair, so address the quorum pair if there is one.
     quorum = [unit for unit, _ in pending if unit.status.flags & StatusFlag.QUORUM]
-    options = PairOption.GROUP | (PairOption.FORCE if incomplete else PairOption.NONE)
+    options = PairOption.GROUP | (PairOption.FORCE if incomplete and forced else PairOption.NONE)
     command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
     addressed = (quorum or [unit for unit, _ in pending])[0]
     claim = owner if forced and quorum else None

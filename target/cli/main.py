@@ -2,9 +2,10 @@
 
 import gc
 import os
+import signal
 import sys
 
-from initiator_shim.pair_control.exit_codes import INTERRUPTED, OK, USER_ERROR
+from initiator_shim.pair_control.exit_codes import INTERRUPTED, USER_ERROR
 from storage_model.errors import PairvolError
 from storage_model.volume import VolumeError
 from target.cli.arguments import UsageError, parse_arguments
@@ -25,7 +26,7 @@ def main(arguments: list[str] | None = None) -> int:
         return command.execute(args)
     except BrokenPipeError:  # the reader closed the pipe, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
-        return OK
+        return 128 + signal.SIGPIPE
     except (PairvolError, VolumeError, OSError) as error:
         print_error(str(error))
         return error.exit_status if isinstance(error, UsageError) else error_status

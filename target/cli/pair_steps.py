@@ -78,12 +78,27 @@ def parse_owner(text: str | None) -> ITNexus | None:
 async def plan_takeovers(
     session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, *, is_forced: bool
 ) -> Plan:
-    """Return the effects of making this site the primary. Raises TakeoverImpossible."""
+    """Return the effects of making this site the primary. Raises TakeoverImpossible.
+
+    The plan includes the other pairs of a group that the array takes over or restores only as a whole.
+    """
+    if groups := {unit.status.group_name for unit in units if _moves_with_group(unit.status)}:
+        names, found = (
+            {unit.status.pair_name for unit in units},
+            await find_pairs(session, args.timeout_seconds, groups),
+        )
+        units = units + [
+            each for each in found if each.status.group_name in groups and each.status.pair_name not in names
+        ]
     usage, plan = await fetch_usage(session, units, args), Plan()
     for status in (unit.status for unit in units):
         method = plan_takeover(status, force=is_forced).method
         plan += plan_promotion(method, status, usage, is_incomplete=args.incomplete)
     return plan
+
+
+def _moves_with_group(status: PairStatus) -> bool:
+    return status.is_stretched or (status.image is not None and status.image.state.is_restore_due)
 
 
 async def take_over_and_restore(

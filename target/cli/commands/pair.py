@@ -19,7 +19,6 @@ from initiator_shim.pair_control.operations import (
     Reporter,
     change_pairs,
     check_change,
-    check_copy_finished,
     is_verifying,
     select_changed,
     set_copy_rate,
@@ -35,7 +34,7 @@ from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_json import pair_as_json
+from storage_model.protocol.pair_json import INCONSISTENT_SIDES, pair_as_json
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.cli.client import ClientCommand, Runner, add_dry_run, add_force, print_plan
 from target.cli.command import print_error
@@ -178,9 +177,9 @@ def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bo
     The command names its source by role, so it is conditional on the epoch in which the site has that role.
     """
     command = PairControlOut(PairOut.RESYNC)
-    first, *others = (unit.status for unit in select_changed(units, command))
+    first, *others = changed = [unit.status for unit in select_changed(units, command)]
     is_here, is_primary = source in (first.site, first.serial), first.role is PairRole.P_VOL
-    if source is None and (is_primary or first.state is not PairState.PSUS):
+    if source is None and (is_primary or any(status.state is not PairState.PSUS for status in changed)):
         return command
     if source is not None and not (source and (is_here or source in (first.peer_site, first.peer_serial))):
         sites = f"{first.site or first.serial} or {first.peer_site or first.peer_serial}"
@@ -188,6 +187,13 @@ def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bo
     if any(status.role is not first.role for status in others):
         raise UserError(f"group {first.group_name} has primaries at both sites", fix="resync its volumes one by one")
     side = PairOption.GOOD_P_VOL if source is None or is_here is is_primary else PairOption.GOOD_S_VOL
+    inconsistent = {name for status in changed for flag, name in INCONSISTENT_SIDES.items() if flag in status.flags}
+    if others and not is_incomplete and inconsistent == {"p" if side is PairOption.GOOD_P_VOL else "s"}:
+        # The array would resume those copies from the other site, and so mix the data of both sites in the group.
+        problem = (
+            f"group {first.group_name} is inconsistent at {source or 'its primary site'}, after an interrupted copy"
+        )
+        raise UserError(problem, fix="resync it from the other site, or add --incomplete")
     options = side | (PairOption.FORCE if is_incomplete else PairOption.NONE)
     return replace(command, options=options, expected_epoch=first.epoch)
 
@@ -203,7 +209,12 @@ async def _resync(session: IscsiSession, units: list[PairUnit], args: argparse.N
         print_plan(args, Plan())
     if args.wait and not args.dry_run:
         units = await follow_progress(session, units, args, is_copying_or_verifying)
-        return NOT_REACHED if check_copy_finished(units, report) else OK
+        for status in (unit.status for unit in units):
+            is_armed = StatusFlag.QUORUM in status.flags and status.state is PairState.PSUS
+            if status.state is not PairState.PAIR and not is_armed:
+                return report.fail(
+                    status.volume_name, NOT_REACHED, f"it is now {status.state_name}; see pairvol health"
+                )
     return OK
 
 

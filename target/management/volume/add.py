@@ -486,7 +486,7 @@ def _choose_source(
     if len(with_data) > 1:
         fix = f"volume remove {name} at the site whose data you do not need"
         if any(volume.has_pair for _, volume in replicas):  # that would remove both volumes
-            fix = f"create {name} --overwrite at the site whose data you want to keep"
+            fix = f"cci paircreate {name} --overwrite at the site whose data you want to keep"
         raise UserError(
             f"volume {name} has data at both sites, and pairing would overwrite one of them",
             fix=f"run pairvol {fix}, and then repeat this command",

@@ -41,7 +41,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Pair {{ $labels.pair }} at {{ $labels.instance }}: {{ $labels.kind }}"
-          description: "Choose the resync source with pairvol pair resync --good. pairvol status shows the command."
+          description: "Choose the resync source with pairvol pair resync --from. pairvol health shows the command."
       - alert: PairvolDataDamaged
         expr: pairvol_pair_trouble{kind=~"unreadable|mismatches"} == 1
         labels: {severity: critical}

@@ -5,8 +5,9 @@ over. A restored witness is not, if the backup was taken between the loser's las
 the loser could then win too. The witness therefore discards keys that come from a backup.
 
 Each commit records the time. In WAL mode, SQLite writes to the main file only directly after a commit, so a later ctime
-of that file means that another program has written it. No program can set a ctime. A snapshot of the whole file system
-preserves it, and cannot be detected here.
+of that file means that another program has written it. No program can set a ctime. The record is keyed by the file's
+inode number, because a copy that is moved into place with its directory keeps the ctime of the backup. A snapshot of
+the whole file system preserves both, and cannot be detected here.
 """
 
 import logging
@@ -49,6 +50,7 @@ class KeyFile:
                 self._database = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
                 on_error.enter_context(closing(self._database))
                 self._database.executescript(_SCHEMA)
+                self._inode = self._path.stat().st_ino % (1 << 63)  # SQLite's integers are signed
                 self._discard_if_restored(changed_at)
                 # This also flushes a transaction that a killed process left in the page cache, before anyone reads it.
                 self._commit({})
@@ -86,7 +88,7 @@ class KeyFile:
             with self._database:
                 self._database.executemany("REPLACE INTO keys VALUES (?, ?)", changes.items())
                 now = 0.0 if self._is_overwritten else time.time()
-                self._database.execute("REPLACE INTO last_commit VALUES (0, ?)", (now,))
+                self._database.execute("REPLACE INTO last_commit VALUES (?, ?)", (self._inode, now))
         finally:
             self._own_change_ns = self._read_change_ns()
 
@@ -98,6 +100,7 @@ class KeyFile:
             return 0
 
     def _discard_if_restored(self, changed_at: float) -> None:
+        self._database.execute("DELETE FROM last_commit WHERE id != ?", (self._inode,))
         (committed_at,) = self._database.execute("SELECT total(time) FROM last_commit").fetchone()
         is_restored = changed_at > committed_at + MAX_CHECKPOINT_DELAY_SECONDS
         if is_restored and self._database.execute("DELETE FROM keys").rowcount:

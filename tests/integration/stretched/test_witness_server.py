@@ -21,6 +21,7 @@ from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from target.replication.witness import key_file, member, server
 from target.replication.witness.etcd import Etcd
+from target.replication.witness.key_file import KeyFile
 from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
 from target.replication.witness.server import WitnessServer
@@ -233,3 +234,18 @@ async def test_bad_http_request_gets_an_error(witness: WitnessServer, request_by
 async def test_other_etcd_features_are_rejected_not_ignored(store: Etcd, transaction: dict[str, Any]) -> None:
     with pytest.raises(StoreUnreachable, match="implemented"):
         await store.request("kv/txn", transaction)
+
+
+def test_copy_that_is_moved_into_place_is_not_trusted(tmp_path: Path) -> None:
+    """The rename of a directory leaves the ctime of its files as it was at the time of the backup."""
+    live, backup = tmp_path / "live", tmp_path / "backup"
+    with closing(KeyFile(live)) as file:
+        file.save({b"generation": b"1"})
+    shutil.copytree(live, backup)
+    with closing(KeyFile(live)) as file:
+        assert file.keys == {b"generation": b"1"}
+        file.save({b"winner": b"paris"})
+    shutil.rmtree(live)
+    backup.rename(live)
+    with closing(KeyFile(live)) as file:
+        assert file.keys == {}

@@ -26,6 +26,7 @@ from storage_model.standards.scsi_pages import report_luns
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
+from target.cli.commands.pair import build_resync
 from tests.support.health import P_VOL
 
 FORCED = PairControlOut(PairOut.DELETE, PairOption.FORCE)
@@ -179,3 +180,24 @@ def test_resync_is_a_loss_if_its_target_has_not_reported_its_writes() -> None:
     assert not plan_change(command, P_VOL, PairUsage(unwritten, unwritten)).losses
     (loss,) = plan_change(command, P_VOL, PairUsage(unwritten, {})).losses
     assert loss.text.startswith("any writes")
+
+
+def make_group(*members: PairStatus) -> list[PairUnit]:
+    return [PairUnit(lun, replace(each, pair_name=f"v{lun}", group_name="shop")) for lun, each in enumerate(members)]
+
+
+def test_group_resync_from_a_site_with_an_inconsistent_member_is_refused() -> None:
+    suspended = replace(P_VOL, state=PairState.PSUE)
+    units = make_group(suspended, replace(suspended, flags=suspended.flags | StatusFlag.S_VOL_INCONSISTENT))
+    with pytest.raises(UserError, match="add --incomplete"):
+        build_resync(units, P_VOL.peer_serial)
+    assert build_resync(units, P_VOL.serial).options == PairOption.GOOD_P_VOL
+    assert (
+        build_resync(units, P_VOL.peer_serial, is_incomplete=True).options == PairOption.GOOD_S_VOL | PairOption.FORCE
+    )
+
+
+def test_plain_resync_at_the_secondary_names_no_source_for_a_suspended_member() -> None:
+    split = replace(P_VOL, role=PairRole.S_VOL, state=PairState.PSUS)
+    assert build_resync(make_group(split, split), None).options == PairOption.GOOD_P_VOL
+    assert build_resync(make_group(split, replace(split, state=PairState.PSUE)), None).options == PairOption.NONE
