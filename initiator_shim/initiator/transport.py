@@ -1,6 +1,6 @@
 """The asyncio iSCSI initiator: sockets and timers around ``InitiatorSession``. [IO]
 
-This is the API that the shim, ``pairvol``, the pyscsi device and the tests use.
+This is the API that the shim, the CLI, the pyscsi device and the tests use.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The health function, from which ``pairvol``, the web UI and the metrics take their verdicts."""
+"""The health function, from which the CLI, the web UI and the metrics take their verdicts."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The declaration of a management command, which the array and ``pairvol`` share."""
+"""The declaration of a management command, which the array and the CLI share."""
 
 from dataclasses import KW_ONLY, dataclass
 from typing import Generic, TypeVar

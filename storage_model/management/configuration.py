@@ -23,7 +23,7 @@ class ProfileEntry(Message, frozen=True):
 
 
 class Profile(Message, frozen=True):
-    """A profile of ``pairvol``, with this array first."""
+    """A profile of the CLI, with this array first."""
 
     arrays: tuple[ProfileEntry, ...]
 

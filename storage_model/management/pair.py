@@ -1,4 +1,4 @@
-"""The declaration of ``pair usage``, from which ``pairvol`` plans the commands on pairs."""
+"""The declaration of ``pair usage``, from which the CLI plans the commands on pairs."""
 
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request

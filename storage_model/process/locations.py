@@ -1,4 +1,4 @@
-"""The default state directory, and the names in a state directory that the array and ``pairvol`` share. [IO]"""
+"""The default state directory, and the names in a state directory that the array and the CLI share. [IO]"""
 
 import os
 from collections.abc import Iterator

@@ -35,7 +35,7 @@ from storage_model.volume import Buffer
 PAIR_CONTROL_IN = 0xC0
 PAIR_CONTROL_OUT = 0xC1
 ADMIN_INITIATOR_NAME = "iqn.2026-11.org.pairvol:admin"
-"""The initiator name of ``pairvol``."""
+"""The initiator name of the CLI."""
 SHIM_INITIATOR_NAME = "iqn.2026-11.org.pairvol:{}.pairvol-shim"
 """The initiator name of a shim's control session, as a format string for the shim's name."""
 

@@ -1,4 +1,4 @@
-"""The session of ``pairvol``: on an admin socket, at a URL, or at one of the arrays of a profile. [IO]"""
+"""The session of the CLI: on an admin socket, at a URL, or at one of the arrays of a profile. [IO]"""
 
 import argparse
 import math

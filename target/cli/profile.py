@@ -1,4 +1,4 @@
-"""Profiles: TOML files with the URLs and CHAP accounts of the arrays, for ``pairvol`` on another machine. [IO]"""
+"""Profiles: TOML files with the URLs and CHAP accounts of the arrays, for the CLI on another machine. [IO]"""
 
 import os
 from dataclasses import dataclass

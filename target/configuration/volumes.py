@@ -102,7 +102,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     lun: Annotated[int, Meta(ge=0, le=MAX_LUN), FILE_ONLY]
     """The LUN, 0 to 16383. Use the same LUN for both replicas of a pair. Default: position, from 0."""
     ldev: Annotated[int, Meta(ge=1, le=65535), FILE_ONLY] = 0
-    """The volume number that `pairvol` shows, 1 to 65535. Default: position, from 1."""
+    """The volume number that `pairvol cci` shows, 1 to 65535. Default: position, from 1."""
     size_bytes: Annotated[int | None, SIZE, RELOADABLE, RecordedAs("size_bytes")] = field(name="size", default=None)
     """Required unless `file` exists. Not allowed with `rbd` or `nbd`. Default: size of the backing store."""
     file: Annotated[str | None, Metavar("PATH"), Help("file or block device (default: in the state directory)")] = None

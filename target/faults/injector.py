@@ -189,7 +189,7 @@ class FaultInjector:
         return any(each.fault.match.lun in (None, lun) and each.fault.match.has_commands for each in self.active)
 
     def is_exempt(self, initiator_name: str) -> bool:
-        """Return True if faults are set, but must not affect this initiator: ``pairvol``, which removes them."""
+        """Return True if faults are set, but must not affect this initiator: the CLI, which removes them."""
         return bool(self.faults) and initiator_name == ADMIN_INITIATOR_NAME
 
     def select_waits(self, request: Request, can_apply: CanApply = lambda fault: True) -> list[SetFault]:

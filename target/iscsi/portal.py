@@ -203,7 +203,7 @@ class IscsiPortal:
         try:
             listener = bind_admin_socket(path)
         except OSError as error:
-            log.warning("%s: cannot listen: %s; pairvol must connect to a portal", path, error.strerror or error)
+            log.warning("%s: cannot listen: %s; commands must connect to a portal", path, error.strerror or error)
             return
         self._admin_socket = path
         self._servers.append(await loop.create_server(lambda: AdminConnection(self, tag), sock=listener, backlog=1024))

@@ -771,7 +771,7 @@ class PortalConnection(asyncio.BufferedProtocol):
     def _should_log_session(self) -> bool:
         """Return True if this session's login or close should be logged, subject to the log rate limit.
 
-        Sessions of ``pairvol`` are logged only at DEBUG level, because monitoring opens them frequently.
+        Sessions of the CLI are logged only at DEBUG level, because monitoring opens them frequently.
         """
         is_admin = self._connection is not None and self._connection.initiator_name == ADMIN_INITIATOR_NAME
         return (not is_admin or log.isEnabledFor(logging.DEBUG)) and self._portal.can_log(self)

@@ -65,7 +65,7 @@ async def show_config(context: Context, request: Request) -> JsonObject:
 
 @handles(PROFILE)
 async def build_profile(context: Context, request: Request) -> Profile:
-    """Return a profile of ``pairvol``. The peer is omitted, with a progress line, if its account is unavailable."""
+    """Return a profile of the CLI. The peer is omitted, with a progress line, if its account is unavailable."""
     arrays = [_describe_array(context)]
     if context.array.peer is not None:
         try:

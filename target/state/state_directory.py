@@ -34,7 +34,7 @@ class StateDirectory:
             _raise_unusable(path, "in use by another array; give each array its own directory")
 
     def record_config_file(self, source: str) -> None:
-        """Store the configuration's ``source`` if it is a file, so that ``pairvol`` can show how to start the array."""
+        """Store the configuration's ``source`` if it is a file, so that the CLI can show how to start the array."""
         path = os.path.abspath(source) if os.path.isfile(source) else ""
         with suppress(OSError):  # the disk is full
             os.ftruncate(self._lock, os.pwrite(self._lock, os.fsencode(path), 0))

@@ -39,7 +39,7 @@ access rule settings for --access (an [[access]] section uses '_' for '-', and t
   lun=N                    expose this LUN; repeatable (default: all)
   volume=NAME              expose this volume, instead of lun; repeatable
   read-only                reject writes
-  admin                    allow pair control and management with pairvol
+  admin                    allow pair control and management commands
   chap-user=NAME           require CHAP with this user name, and one of the next two settings
   chap-secret-file=FILE    read the CHAP secret from this file, which must be readable only by its owner
   chap-secret-env=NAME     read the CHAP secret from this environment variable
@@ -136,7 +136,7 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--state-dir",
         metavar="DIR",
-        help="directory for metadata, default volume files and the settings of pairvol init and pairvol"
+        help="directory for metadata, default volume files and the settings that commands make"
         " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
     )
     parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here (http.listen)")

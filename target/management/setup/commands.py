@@ -69,7 +69,7 @@ class _Site:
         old_target = find_shared_target_name(old) if old else ""
         target = old_target if options.target_name is None else options.target_name
         self.document = site_document(options.name, self.serial, portal, http, target)
-        if old and self.link and not self.record.pending_token:  # pairvol may have changed the portals
+        if old and self.link and not self.record.pending_token:  # site set may have changed the portals
             if options.iscsi_port not in (None, split_address(portal_of(old)).port):
                 raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairvol site set --portal")
             if target != old_target:

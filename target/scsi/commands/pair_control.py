@@ -1,4 +1,4 @@
-"""PAIR CONTROL IN and OUT: the vendor commands of the shim and ``pairvol`` (patent ¶31, Figure 4). [C]
+"""PAIR CONTROL IN and OUT: the vendor commands of the shim and the CLI (patent ¶31, Figure 4). [C]
 
 A rejected request ends with CHECK CONDITION. ``storage_model.pair.states.Refusal`` has a sense code for each reason.
 """
