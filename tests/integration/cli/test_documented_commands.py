@@ -49,7 +49,7 @@ _SYSTEM_PAGES = (
 """Pages whose commands need root, several machines or a Ceph cluster. The guides have tests of their own."""
 _INSTALL_COMMAND = "pip install ."
 """Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
-_SERVER = re.compile(r"pairvol-(array|shim) ")
+_SERVER = re.compile(r"pairvol (serve|shim) ")
 _FILE = re.compile(r"# (\w+\.py)\n")
 _PORT = re.compile(r"\b(32[67]\d|1883|8080)\b")
 _LAUNCHER = re.compile(r"\bscripts/([a-z-]+)(?= |$)", re.MULTILINE)
