@@ -11,9 +11,11 @@ import pytest
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
 from scripts.harness.processes import Completed, run_to_end
 from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
 from storage_model.health.report import Finding, Health, Kind, Level
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS
+from target.replication.witness.key_file import FILE_NAME, KeyFile
 
 pytestmark = pytest.mark.slow
 
@@ -119,3 +121,11 @@ async def test_state_directory_of_a_later_format_is_refused_and_left_unchanged(t
             "written by a later version of pairvol (format 1000, " in done.error and "install 9.9 again" in done.error
         )
     assert read_files() == before
+
+
+def test_witness_refuses_keys_of_a_later_format(tmp_path: Path) -> None:
+    KeyFile(tmp_path).close()
+    with closing(sqlite3.connect(tmp_path / FILE_NAME)) as database:
+        database.execute("PRAGMA user_version = 1000")
+    with pytest.raises(UserError, match=r"a later version of pairvol \(format 1000, .* install that version again"):
+        KeyFile(tmp_path)

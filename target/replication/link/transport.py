@@ -175,8 +175,7 @@ class LinkTransport:
         self.add_history = add_history
         self.on_identity_refused = on_identity_refused
         self._on_release_announced = on_release_announced
-        self._get_generation = get_generation
-        self._get_pairs = get_pairs
+        self._get_generation, self._get_pairs = get_generation, get_pairs
         self.scheduler = LinkScheduler()
         self.traffic = LinkTraffic()
         self._connection: LinkConnection | None = None

@@ -22,13 +22,15 @@ from target.replication.witness.transactions import Code, RequestError
 log = logging.getLogger("pairvol.witness")
 
 FILE_NAME = "keys.sqlite"
+FORMAT_VERSION = 1
+"""The format number of the witness's whole state directory, which is stored as PRAGMA user_version."""
 MAX_KEYS = 100_000
 MAX_DATABASE_BYTES = 128 << 20
 """The limit for all keys and values together."""
 MAX_CHECKPOINT_DELAY_SECONDS = 5.0
 """The time after a commit in which a change of the file counts as SQLite's own."""
 _SCHEMA = """
-    PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
+    PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
     CREATE TABLE IF NOT EXISTS keys (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     CREATE TABLE IF NOT EXISTS last_commit (id INTEGER PRIMARY KEY, time REAL NOT NULL);
 """
@@ -49,7 +51,9 @@ class KeyFile:
             with ExitStack() as on_error:
                 self._database = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
                 on_error.enter_context(closing(self._database))
-                self._database.executescript(_SCHEMA)
+                self._database.execute("PRAGMA locking_mode = EXCLUSIVE")
+                self._check_format()
+                self._database.executescript(f"{_SCHEMA} PRAGMA user_version = {FORMAT_VERSION};")
                 self._inode = self._path.stat().st_ino % (1 << 63)  # SQLite's integers are signed
                 self._discard_if_restored(changed_at)
                 # This also flushes a transaction that a killed process left in the page cache, before anyone reads it.
@@ -98,6 +102,14 @@ class KeyFile:
             return self._path.stat().st_ctime_ns
         except OSError:
             return 0
+
+    def _check_format(self) -> None:
+        (number,) = self._database.execute("PRAGMA user_version").fetchone()
+        if number > FORMAT_VERSION:
+            raise UserError(
+                f"{self._path}: written by a later version of pairvol (format {number}, not {FORMAT_VERSION})",
+                fix="install that version again, or set up a new witness with an empty --state-dir",
+            )
 
     def _discard_if_restored(self, changed_at: float) -> None:
         self._database.execute("DELETE FROM last_commit WHERE id != ?", (self._inode,))

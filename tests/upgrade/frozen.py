@@ -1,0 +1,201 @@
+"""The frozen versions in ``tests/upgrade/versions``, and the installation whose state each of them has.
+
+The installation has the sites berlin and paris, and a witness. Its addresses are fixed, so that a test uses its files
+exactly as the frozen version has left them.
+"""
+
+import errno
+import re
+import shlex
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+from initiator_shim.initiator.chap import ChapCredentials
+from scripts.harness.arrays import Program
+from scripts.harness.managed_sites import ManagedSite, run_module
+from scripts.harness.processes import ChildProcess, Completed, ProcessFailed
+from scripts.harness.waiting import wait_until
+from storage_model.formats import Stored
+from storage_model.health.report import Health
+from storage_model.options.secret import Secret
+from storage_model.pair.states import PairRole
+from tests.matrix.hosts import GOOD, Host
+
+VERSIONS_DIRECTORY = Path(__file__).with_name("versions")
+ACTIVE_ACTIVE, ACTIVE_PASSIVE = 0, 1
+"""The LUNs of the volumes ``aa`` and ``ap``."""
+CHAP_HOST = "iqn.2026-11.org.example:backup"
+CHAP_SECRET = "test-only-chap-secret"
+CHAP = ChapCredentials("backup", Secret(CHAP_SECRET.encode()))
+WITNESS_PORT = 11440
+"""The first of the fixed ports, which are below the range of ``free_port``."""
+
+
+class View(Stored, frozen=True):
+    """A volume as its host sees it. ``regions`` has the label of each region, and ``reservation`` is in hex."""
+
+    wwid: str
+    regions: list[str]
+    reservation: str
+
+
+class Expected(Stored, frozen=True):
+    """The observations of the frozen version, just before it was stopped."""
+
+    version: str
+    targets: dict[str, str]
+    volumes: dict[str, dict[int, View]]
+    """The view at each site, once that is in sync. The sites number the target ports of a reservation differently."""
+    snapshot: list[str]
+    dirty_bytes: int
+    """The amount that the split volume ``ap`` has yet to copy."""
+
+
+@dataclass(frozen=True)
+class FrozenVersion:
+    """A directory whose name has the format numbers, such as ``state3-link4-witness1-ceph2``."""
+
+    path: Path
+
+    @classmethod
+    def of(cls, numbers: dict[str, int]) -> "FrozenVersion":
+        return cls(VERSIONS_DIRECTORY / "-".join(f"{area}{number}" for area, number in numbers.items()))
+
+    @classmethod
+    def list_all(cls) -> list["FrozenVersion"]:
+        """Return the frozen versions, oldest first."""
+        return sorted(map(cls, VERSIONS_DIRECTORY.glob("state*")), key=lambda each: list(each.numbers.values()))
+
+    def __str__(self) -> str:
+        return self.path.name
+
+    @property
+    def numbers(self) -> dict[str, int]:
+        return {area: int(number) for area, number in re.findall(r"([a-z]+)(\d+)", self.path.name)}
+
+    @property
+    def formats(self) -> Path:
+        return self.path / "formats.txt"
+
+    @property
+    def state(self) -> Path:
+        return self.path / "state.tar.gz"
+
+    @property
+    def code(self) -> Path:
+        return self.path / "code.tar.xz"
+
+    @property
+    def expectations(self) -> Path:
+        return self.path / "expected.json"
+
+    def load_expected(self) -> Expected:
+        return Expected.decode(self.expectations.read_text())
+
+
+def run_tar(directory: Path, *arguments: str | Path) -> None:
+    """Run GNU tar, which preserves the volume IDs in extended attributes, the holes, and mtimes to the nanosecond."""
+    subprocess.run(["tar", "--xattrs", "--directory", directory, *arguments], check=True, timeout=60)
+
+
+class Witness(Program):
+    """``pairvol witness serve`` on the state directory ``witness``."""
+
+    async def start(self) -> Self:
+        command = sys.executable, "-m", "target", "witness", "serve", f"--state-dir={self.directory / self.name}"
+        self._process = await ChildProcess.start(self.name, command, self.directory, self.root)
+        await self._process.until_listening(WITNESS_PORT)
+        return self
+
+
+class Installation:
+    """The sites and the witness on their fixed ports, and the host ``node``, which may use both volumes."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.node = directory, Host("node")
+        self.witness = Witness(directory, name="witness")
+        self.both = self.berlin, self.paris = ManagedSite(directory, "berlin"), ManagedSite(directory, "paris")
+        for site, port in zip(self.both, (WITNESS_PORT + 2, WITNESS_PORT + 4), strict=True):
+            site.options = replace(site.options, iscsi_port=port, link_port=port + 1)
+        self.programs = self.witness, self.berlin, self.paris
+
+    def use_code(self, root: Path) -> None:
+        """Select the code for the next start of all programs."""
+        for program in self.programs:
+            program.root = root
+
+    async def start(self) -> None:
+        for program in self.programs:
+            await program.start()
+        for site in self.both:
+            await site.until_linked()
+
+    def unpack(self, version: FrozenVersion) -> Expected:
+        """Put the state directories of ``version`` in place."""
+        run_tar(self.directory, "--extract", "--no-same-owner", "--file", version.state)
+        expected = version.load_expected()
+        for site in self.both:
+            site.settings["iqn"] = expected.targets[site.site]
+        return expected
+
+    async def run(self, site: ManagedSite, line: str) -> Completed:
+        """Run a command line of this checkout, which must succeed."""
+        done = await site.cli(*shlex.split(line))
+        assert done.status == 0, f"{line}: {done}"
+        return done
+
+    async def observe(self, site: ManagedSite, lun: int) -> View:
+        """Wait until ``site`` serves ``lun``, and return the host's view of it."""
+        regions = await wait_until(lambda: self.node.read(site, lun), what=f"LUN {lun} at {site.site}")
+        path = await self.node.find_path(site, lun)
+        outcome, full_status = await self.node.send(site, lun, bytes.fromhex("5e 03 0000000000 1000 00"), length=4096)
+        assert regions is not None and path is not None and outcome == GOOD
+        return View(path.wwid, regions, full_status[8:].hex())  # without the generation, which a restart may reset
+
+    async def make_primary(self, site: ManagedSite) -> None:
+        """Move the active/passive volume to ``site``."""
+        if (await site.status(ACTIVE_PASSIVE)).role is not PairRole.P_VOL:
+            await self.run(site, "pair swap ap")
+
+    async def check_configuration(self, site: ManagedSite) -> None:
+        done = await run_module("target", "config", "check", f"--state-dir={site.state}")
+        assert done.status == 0, done
+
+    async def until_healthy(self) -> list[Health]:
+        """Wait until both sites are healthy, and return their reports."""
+
+        async def get_report(site: ManagedSite) -> Health:
+            return Health.from_json((await site.cli("health", "--json")).json())
+
+        return [await wait_until(partial(get_report, site), within=60, retry_on=(ProcessFailed,)) for site in self.both]
+
+
+@asynccontextmanager
+async def installation_in(directory: Path) -> AsyncIterator[Installation]:
+    """Yield an installation that is not running yet, once no other process uses the fixed ports."""
+    with socket.socket(socket.AF_UNIX) as lock:
+
+        def try_lock() -> bool:
+            try:
+                lock.bind(f"\0pairvol-test-ports-{WITNESS_PORT}")  # like a port, it belongs to the network namespace
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                return False
+            return True
+
+        await wait_until(try_lock, within=600, interval=0.2, what="the end of another upgrade test")
+        installation = Installation(directory)
+        try:
+            yield installation
+        finally:
+            installation.node.disconnect(installation.both)
+            for program in reversed(installation.programs):
+                await program.stop()

@@ -1,0 +1,56 @@
+"""A stored or wire format changes only together with its format number and a new frozen version."""
+
+import pytest
+
+from storage_model.formats import Message, Stored, Uint16
+from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
+from tests.upgrade.frozen import FrozenVersion
+
+FREEZE = "run python -m tests.upgrade.freeze, and commit the new directory"
+STEPS = {
+    "state": "append the migration to _MIGRATIONS in target/state/metadata_store.py",
+    "link": "append a number to VERSIONS in storage_model/protocol/hello_frames.py, and keep speaking the previous one",
+    "witness": "raise FORMAT_VERSION in target/replication/witness/key_file.py, and keep reading the previous files",
+    "ceph": "raise FORMAT_VERSION in target/ceph/record.py, and keep reading the previous record",
+}
+
+
+def test_current_format_numbers_are_frozen() -> None:
+    assert FrozenVersion.of(NUMBERS).path.exists(), f"a format number has changed: {FREEZE}"
+
+
+@pytest.mark.parametrize("area", NUMBERS)
+def test_format_is_unchanged_since_its_number_was_frozen(area: str) -> None:
+    for version in (each for each in FrozenVersion.list_all() if each.numbers.get(area) == NUMBERS[area]):
+        if changes := find_changes(version.formats.read_text().splitlines(), describe_formats(), area):
+            advice = (
+                f"To change the format: {STEPS[area]}; then {FREEZE}.",
+                f"If only a name in the source has changed, and no byte, edit those lines in {version.formats}.",
+                'See "Format changes" in storage_model/README.md.',
+            )
+            pytest.fail("\n".join((f"{area} format {NUMBERS[area]} has changed:", *changes, *advice)), pytrace=False)
+
+
+def declare(base: type, **fields: object) -> dict:
+    """Return the facts of a format whose fields are given as a type, or as (type, default)."""
+    types = {name: each[0] if isinstance(each, tuple) else each for name, each in fields.items()}
+    defaults = {name: each[1] for name, each in fields.items() if isinstance(each, tuple)}
+    kind = type(base)("Sample", (base,), {"__annotations__": types, **defaults}, frozen=True)
+    return {f"link {fact.owner}{fact.text}": fact for fact in describe_record(kind)}
+
+
+@pytest.mark.parametrize(
+    ("base", "fields", "is_compatible"),
+    [
+        (Message, {"size": int, "port": (int, 1)}, True),
+        (Message, {"size": int, "port": (int, 1), "new": (str, "")}, True),
+        (Stored, {"size": int, "port": (int, 1), "new": (str, "")}, False),
+        (Message, {"new": str, "size": int, "port": (int, 1)}, False),
+        (Message, {"size": int}, False),
+        (Message, {"size": Uint16, "port": (int, 1)}, False),
+        (Message, {"size": int, "port": (int, 2)}, False),
+    ],
+)
+def test_only_a_new_optional_field_of_a_message_is_compatible(base: type, fields: dict, is_compatible: bool) -> None:
+    changes = find_changes(declare(base, size=int, port=(int, 1)), declare(base, **fields), "link")
+    assert (not changes) == is_compatible

@@ -1,0 +1,161 @@
+"""This version serves the state directories of each frozen version, and replaces that version under host writes."""
+
+import asyncio
+import itertools
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.logical_units import report_luns
+from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.managed_sites import ManagedSite
+from scripts.harness.processes import ROOT
+from scripts.harness.waiting import wait_until
+from storage_model.process.version import VERSION
+from tests.matrix.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host
+from tests.upgrade.frozen import (
+    ACTIVE_ACTIVE,
+    ACTIVE_PASSIVE,
+    CHAP,
+    CHAP_HOST,
+    FrozenVersion,
+    Installation,
+    installation_in,
+)
+
+pytestmark = pytest.mark.slow
+
+BLOCK_BYTES = 512
+WRITE_INTERVAL_SECONDS = 0.02
+"""The pace of each writer, at which its blocks last for minutes."""
+FROZEN_REGIONS = 8
+"""The regions at the start of each volume that have the data of the frozen version."""
+FREE_BLOCKS = range(FROZEN_REGIONS * REGION_BYTES // BLOCK_BYTES, VOLUME_BYTES // BLOCK_BYTES)
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[Installation]:
+    async with installation_in(tmp_path) as installation:
+        yield installation
+        assert not [each.log for each in installation.programs if "Traceback" in each.log]
+
+
+@pytest.mark.parametrize("version", FrozenVersion.list_all(), ids=str)
+async def test_frozen_state_is_served_with_the_same_data_wwids_and_reservation(
+    sites: Installation, version: FrozenVersion
+) -> None:
+    berlin, paris, expected = *sites.both, sites.unpack(version)
+    for site in sites.both:
+        await sites.check_configuration(site)
+    await sites.start()
+    for lun, view in expected.volumes["berlin"].items():
+        assert await sites.observe(berlin, lun) == view
+    assert (await berlin.status(ACTIVE_PASSIVE)).differing_bytes == expected.dirty_bytes == 3 * REGION_BYTES
+
+    # Only the dirty bits can bring the latest writes to paris.
+    await sites.run(berlin, "pair resync ap")
+    await sites.until_healthy()
+    await sites.make_primary(paris)
+    for lun, view in expected.volumes["paris"].items():
+        assert await sites.observe(paris, lun) == view
+
+    session = await IscsiSession.connect(*paris.address, paris.iqn, CHAP_HOST, chap=CHAP)
+    assert await report_luns(session, 10) == [ACTIVE_PASSIVE]
+    await session.logout()
+    other = Host("other")
+    assert await other.list_luns(berlin) == []
+    await sites.run(berlin, f"host add {other.iqn} --volume aa --no-chap")
+    assert [await other.write(site, ACTIVE_ACTIVE, range(1), "fenced") for site in sites.both] == [CONFLICT] * 2
+    (export,) = (await sites.run(berlin, f"snapshot export aa kept --host {other.iqn} --force --json")).json()["luns"]
+    assert await other.read(berlin, export["lun"]) == expected.snapshot
+    await other.log_out()
+
+
+class Writer:
+    """A multipath host that writes each free block of ``lun`` once, and retries a failed write at the other site."""
+
+    def __init__(self, sites: Installation, lun: int) -> None:
+        self._sites, self._lun = sites, lun
+        self.acknowledged = bytearray()
+        self.task = asyncio.create_task(self._write_blocks())
+
+    async def _write_blocks(self) -> None:
+        paths = itertools.cycle(self._sites.both)
+        for block in FREE_BLOCKS:
+            cdb, data = bytes.fromhex(f"2a 00 {block:08x} 00 0001 00"), block.to_bytes(8) * (BLOCK_BYTES // 8)
+            outcome = ""
+            while outcome != GOOD:
+                await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+                outcome, _ = await self._sites.node.send(next(paths), self._lun, cdb, data)
+            self.acknowledged += data
+
+    async def until_written(self) -> None:
+        """Wait for ten more acknowledged writes."""
+        goal = len(self.acknowledged) + 10 * BLOCK_BYTES
+        await wait_until(lambda: len(self.acknowledged) >= goal, what=f"writes to LUN {self._lun}")
+
+    async def verify(self, site: ManagedSite) -> None:
+        written = bytes(self.acknowledged)
+        cdb = bytes.fromhex(f"28 00 {FREE_BLOCKS.start:08x} 00 {len(written) // BLOCK_BYTES:04x} 00")
+        assert await self._sites.node.send(site, self._lun, cdb, length=len(written)) == (GOOD, written)
+
+
+@pytest.fixture(scope="module", params=[each for each in FrozenVersion.list_all() if each.code.exists()], ids=str)
+def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[FrozenVersion, Path]:
+    """A frozen version, and a directory with its code."""
+    code = tmp_path_factory.mktemp("code")
+    with tarfile.open(request.param.code) as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python lacks it
+        tar.extractall(code)  # noqa: S202 - the archive is part of the repository
+    return request.param, code
+
+
+@pytest.mark.parametrize("order", [("berlin", "paris"), ("paris", "berlin")], ids="-".join)
+async def test_rolling_upgrade_loses_no_write(
+    sites: Installation, old: tuple[FrozenVersion, Path], order: tuple[str, str]
+) -> None:
+    """Follow target/docs/upgrading.md. berlin opens the link, so the order decides which version does that."""
+    expected, (first, second) = sites.unpack(old[0]), (getattr(sites, name) for name in order)
+    sites.use_code(old[1])
+    await sites.start()
+    await sites.run(sites.berlin, "pair resync ap")
+    await sites.until_healthy()
+    versions = dict.fromkeys(order, expected.version)
+    writers = active_active, active_passive = Writer(sites, ACTIVE_ACTIVE), Writer(sites, ACTIVE_PASSIVE)
+
+    async def until_written() -> None:
+        await asyncio.gather(*(writer.until_written() for writer in writers))
+
+    try:
+        await until_written()
+        await sites.witness.stop()
+        sites.witness.root = ROOT
+        await sites.witness.start()
+        for site, other in ((first, second), (second, first)):
+            await sites.check_configuration(site)
+            await sites.until_healthy()
+            await sites.make_primary(other)
+            await site.stop()
+            await until_written()
+            site.root, versions[site.site] = ROOT, VERSION
+            await site.start()
+            for health in await sites.until_healthy():
+                assert {each.name: each.version for each in health.sites} == versions
+            await until_written()
+            await active_active.verify(site)
+            await active_passive.verify(other)
+            await sites.run(site, f"volume add new-{site.site} 1M --active-active")
+    finally:
+        for writer in writers:
+            writer.task.cancel()
+        await asyncio.wait([writer.task for writer in writers])
+    for site in sites.both:
+        await sites.make_primary(site)
+        for writer in writers:
+            await writer.verify(site)
+        for lun, view in expected.volumes[site.site].items():
+            now = await sites.observe(site, lun)
+            assert (now.wwid, now.reservation) == (view.wwid, view.reservation)
+            assert now.regions[:FROZEN_REGIONS] == view.regions[:FROZEN_REGIONS]
