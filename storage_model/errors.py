@@ -10,6 +10,8 @@ from collections.abc import Iterable
 
 from storage_model.standards.scsi_sense_codes import format_sense
 
+_MAX_SUGGESTED_NAMES = 8
+
 
 class PairvolError(Exception):
     """Base class of the errors in this module."""
@@ -88,5 +90,13 @@ class CheckCondition(PairvolError):
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return the suffix ``: did you mean X?`` with the closest match for ``word``, or "" if none is close."""
-    found = difflib.get_close_matches(word, list(known), 1, 0.7)
-    return f": did you mean {found[0]}?" if found else ""
+    by_lower_case = {each.lower(): each for each in known}
+    found = difflib.get_close_matches(word.lower(), by_lower_case, 1, 0.7)
+    return f": did you mean {by_lower_case[found[0]]}?" if found else ""
+
+
+def suggest_name(word: str, known: Iterable[str]) -> str:
+    """Return the suffix for an unknown name: the closest of the ``known`` names, or else the first few of them."""
+    names = sorted(known)
+    listed = ", ".join(names[:_MAX_SUGGESTED_NAMES]) + (", ..." if len(names) > _MAX_SUGGESTED_NAMES else "")
+    return did_you_mean(word, names) or (f"; choose one of these: {listed}" if names else "; there is none")

@@ -20,7 +20,8 @@ def parse_size(text: str, where: str) -> int:
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None or (match[2] and not match[3]):
-        raise UserError(f"{where}: {text!r} is not a size", fix="give a number and a unit, such as 512M, 1Gi or 1.5TiB")
+        wanted = "the total size" if text.startswith(("+", "-")) else "a number and a unit"
+        raise UserError(f"{where}: {text!r} is not a size", fix=f"give {wanted}, such as 512M, 1Gi or 1.5TiB")
     whole, decimals, prefix, suffix = match.groups("")
     unit = prefix and f"{prefix.upper()}iB"
     if suffix.upper() == "B":
@@ -32,6 +33,13 @@ def parse_size(text: str, where: str) -> int:
     if not 0 < size <= MAX_SIZE_BYTES:
         raise UserError(f"{where}: {text} is out of range (more than 0, at most 1024 PiB)")
     return size
+
+
+def check_whole_blocks(size_bytes: int, block_bytes: int, where: str) -> None:
+    """Raise UserError, prefixed with ``where``, unless the size is a multiple of the block size."""
+    if size_bytes % block_bytes:
+        fix = f"add a unit, such as {size_bytes}M, or use {size_bytes + -size_bytes % block_bytes}"
+        raise UserError(f"{where}: {size_bytes} bytes are not a whole number of {block_bytes}-byte blocks", fix=fix)
 
 
 def parse_copy_rate(text: str, where: str) -> int:

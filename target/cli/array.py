@@ -128,7 +128,9 @@ def _read_file(options: argparse.Namespace) -> Document:
         return parse_toml(Path(name).read_text(encoding="utf-8"), name)
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not UTF-8"
-        raise UserError(f"{name}: {reason}") from None
+        raise UserError(
+            f"{name}: {reason}", fix="give --config a TOML file, as pairvol config example prints"
+        ) from None
 
 
 def _find_state_dir(options: argparse.Namespace, document: Document) -> str | None:

@@ -11,7 +11,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
 from initiator_shim.pair_control.display import PairUnit, as_json, select_by_name, select_group
 from initiator_shim.pair_control.operations import find_pairs
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError, suggest_name
 from storage_model.health.headline import select_volumes
 from storage_model.health.report import Health
 from storage_model.management.command import Request
@@ -114,7 +114,7 @@ async def find_volume(session: IscsiSession, name: str, args: argparse.Namespace
     units = (await fetch_report(session, args)).units
     by_name = {str(unit.lun): unit for unit in units} | {unit.volume: unit for unit in units}
     if name not in by_name:
-        raise UserError(f"there is no volume {name}{did_you_mean(name, by_name)}", fix="see pairvol status")
+        raise UserError(f"there is no volume {name}{suggest_name(name, (unit.volume for unit in units))}")
     return by_name[name]
 
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from storage_model.errors import UserError
+from storage_model.options.sizes import check_whole_blocks
 from storage_model.standards.scsi_target_port_groups import AccessState
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.pairs import PairConfig
@@ -156,8 +157,7 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
         raise UserError(
             f"{where} is configured with {wanted} bytes, but its file has {file_bytes}", fix="increase size"
         )
-    if wanted % config.block_length:
-        raise UserError(f"{where}: {wanted} bytes are not a whole number of {config.block_length}-byte blocks")
+    check_whole_blocks(wanted, config.block_length, where)
     return wanted
 
 

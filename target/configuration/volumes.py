@@ -8,7 +8,7 @@ from msgspec import Meta, field
 
 from storage_model.errors import UserError
 from storage_model.health.facts import VolumeVerb
-from storage_model.options.sizes import format_exact_size, parse_size
+from storage_model.options.sizes import check_whole_blocks, format_exact_size, parse_size
 from target.configuration.schema import (
     FILE_ONLY,
     RELOADABLE,
@@ -184,8 +184,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             raise UserError(f"{label('memory')} = true, but file = {self.file!r}", fix="set only one of them")
         if self.size_bytes is None and self.file is None and self.remote_url is None:
             raise UserError(f"{label('size')} is missing", fix="it is required unless file, rbd or nbd is set")
-        if self.size_bytes is not None and self.size_bytes % block:
-            raise UserError(f"{label('size')}: {self.size_bytes} bytes are not a whole number of {block}-byte blocks")
+        if self.size_bytes is not None:
+            check_whole_blocks(self.size_bytes, block, label("size"))
         self._check_remote_store(label("rbd" if self.nbd is None else "nbd"))
 
     def _check_remote_store(self, where: str) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_network
 
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError, suggest_name
 from storage_model.formats import Message
 from storage_model.management.catalog import Account, Catalog, Host, VolumeMapping
 from storage_model.management.command import Request
@@ -168,12 +168,12 @@ def _select_volumes(
     """Yield the named volumes and their replicas. A name that both sites have means this site's. Raises UserError."""
     known_groups = {pair.group for site in sites for pair in site.pairs.values()}
     for group in set(groups) - known_groups:
-        raise UserError(f"--group {group}: no such group{_suggest(group, known_groups)}")
+        raise UserError(f"--group {group}: no such group{suggest_name(group, known_groups)}")
     members = [volume for site in sites for volume, pair in site.pairs.items() if pair.group in groups]
     for name in (*volumes, *members):
         if (site := next((site for site in sites if name in site.volumes), None)) is None:
             known = {volume for site in sites for volume in site.volumes}
-            raise UserError(f"--volume {name}: no such volume{_suggest(name, known)}")
+            raise UserError(f"--volume {name}: no such volume{suggest_name(name, known)}")
         yield VolumeMapping(site.serial, name)
         if (pair := site.pairs.get(name)) is None:
             continue
@@ -181,10 +181,6 @@ def _select_volumes(
             yield VolumeMapping(context.array.sites.peer_serial, name)
         for other in sites:
             yield from (VolumeMapping(other.serial, each) for each, its in other.pairs.items() if its.name == pair.name)
-
-
-def _suggest(name: str, known: Collection[str]) -> str:
-    return did_you_mean(name, known) or "; see pairvol volume list"
 
 
 def _merge_settings(context: Context, before: Host | None, name: str, request: HostAddRequest) -> Host:
@@ -248,7 +244,7 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
     async with changing_catalog(context, needs_peer=False) as change:
         sites, catalog = await _inspect(change, name), change.catalog
         if request.must_exist and name not in catalog.hosts:
-            raise UserError(f"there is no host {name}{did_you_mean(name, catalog.hosts)}", fix="see pairvol host list")
+            raise UserError(f"there is no host {name}{suggest_name(name, catalog.hosts)}")
         host = _merge_settings(context, catalog.hosts.get(name), name, request)
         added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
         host = replace(host, mappings=host.mappings | added)

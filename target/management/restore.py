@@ -90,7 +90,7 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
         notes=tuple(notes),
         is_aborted=request.abort,
         restored_bytes=restored_bytes,
-        pairs={each.replica.identity.name: each.replica.state.name for each in pairs.controls},
+        pairs={each.replica.identity.name: each.replica.state.label for each in pairs.controls},
         wwids={name: array.volumes.require(name).unit.identity.linux_wwid for name in volumes},
     )
 

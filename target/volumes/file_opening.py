@@ -85,7 +85,7 @@ def lock_and_size(
     if stat.S_ISBLK(status.st_mode):
         return check_device(descriptor, path, size_bytes, block_length)
     if not stat.S_ISREG(status.st_mode):
-        raise UserError(f"volume file {path}: not a regular file")
+        raise UserError(f"volume file {path}: not a regular file", fix="name a file or a block device")
     if not read_only and not status.st_mode & 0o222:  # honour the mode bits even when running as root
         raise UserError(f"volume file {path}: it is read-only", fix="to serve it, make the volume write-protected")
     try:

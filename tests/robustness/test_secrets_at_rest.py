@@ -13,7 +13,7 @@ from initiator_shim.initiator.session_errors import LoginRefused, TargetNotTrust
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from target.cli.arguments import parse_arguments
-from target.cli.commands.serve import build_configuration
+from target.cli.array import build_configuration
 from target.configuration.credentials import load_access_rules
 from tests.robustness.chap_array import CHAP, chap_array, secret_file
 from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER

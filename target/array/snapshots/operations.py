@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError, did_you_mean, suggest_name
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord
 from target.array.array import Array
 from target.configuration.config import ArrayConfig
@@ -23,8 +23,8 @@ def find_volumes(array: Array, name: str) -> list[str]:
     found = group if set(single) <= set(group) else single
     if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
         return found
-    hint = did_you_mean(name, _list_names(config)) or "; see pairvol volume list"
-    raise UserError(f"{config.site_name} serves no volume, pair or group {name[:80]}{hint}")
+    hint = suggest_name(name, _list_names(config))
+    raise UserError(f"{config.site_name} serves no volume or group {name[:80]}{hint}")
 
 
 def _list_names(config: ArrayConfig) -> set[str]:
@@ -43,7 +43,9 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     records = [each for each in records if not each.state.is_deleted] or (records if may_be_deleted else [])
     records = [each for each in records if each.scope == name] or records
     if not records:
-        listing = f"; see pairvol snapshot list {name}" + ("" if array.peer is None else ", and check --site")
+        listing = f"; see pairvol snapshot list {name}" + (
+            "" if array.peer is None else f", and if it is at {array.config.peer_site_name}, run the command there"
+        )
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
         raise UserError(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}")
     if len({each.number for each in records}) > 1:

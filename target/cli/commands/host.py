@@ -50,10 +50,20 @@ To move a host from another target, give its existing account with --chap-user a
 _LIST_HEADER = ("HOST", "SITE", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
 
 
+class _ExtendNames(argparse.Action):
+    """An option that collects names, which may also be separated by commas."""
+
+    def __call__(
+        self, parser: object, namespace: argparse.Namespace, values: Any, option_string: object = None
+    ) -> None:
+        setattr(namespace, self.dest, [*getattr(namespace, self.dest), *",".join(values).split(",")])
+
+
 def _add_common_arguments(parser: argparse.ArgumentParser, volume_help: str) -> None:
-    parser.add_argument("name", metavar="IQN", help="the host's initiator name, from /etc/iscsi/initiatorname.iscsi")
+    text = "the host's initiator name, from /etc/iscsi/initiatorname.iscsi"
+    parser.add_argument("name", type=lambda line: line.removeprefix("InitiatorName="), metavar="IQN", help=text)
     parser.add_argument(
-        "--volume", dest="volumes", action="extend", nargs="+", default=[], metavar="VOLUME", help=volume_help
+        "--volume", dest="volumes", action=_ExtendNames, nargs="+", default=[], metavar="VOLUME", help=volume_help
     )
 
 

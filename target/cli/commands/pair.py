@@ -68,6 +68,7 @@ copy_rate from its configuration."""
 _VERIFY_EPILOG = """\
 Run this at the primary site, while the volume is in sync. The arrays exchange digests, not data. Regions that differ
 are reported, and not repaired. The exit status is 1 if regions differ, or if the comparison was aborted."""
+_EMPTY_COPY_SECONDS = 0.9
 _CCI_OPTIONS = {"-g": "NAME", "-d": "NAME --single"}
 
 _IS_REACHED: dict[str, Callable[[PairStatus], bool]] = {
@@ -98,10 +99,19 @@ def _on_selected(operation: Operation) -> Runner:
 
 
 async def _print_volumes(session: IscsiSession, args: argparse.Namespace) -> None:
+    """Print the state of the selected volumes. A resync that has nothing to copy gets a moment to end."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + _EMPTY_COPY_SECONDS
+
+    def is_ending(units: list[PairUnit]) -> bool:
+        is_empty = (each.status.state is PairState.COPY and not each.status.differing_bytes for each in units)
+        return any(is_empty) and clock() < deadline
+
+    units = await follow_progress(session, await find_selected(session, args), args, is_ending)
     if args.json:
         print(json.dumps([each.as_json() for each in (await fetch_health(session, args)).volumes], indent=2))
         return
-    for status in (unit.status for unit in await find_selected(session, args)):
+    for status in (unit.status for unit in units):
         primary = status.sites.of(status.serial) if status.role is PairRole.P_VOL else status.peer_name
         print(f"{status.volume_name}: {status.state_name}; the primary site is {primary}")
 

@@ -106,7 +106,7 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
     )
-    parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated from the serial number)")
+    parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated)")
     parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker")
     for key, (metavar, text) in BROKER_KEYS.items():
         parser.add_argument(broker_flag(key), metavar=metavar, help=text)

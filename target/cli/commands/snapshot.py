@@ -81,7 +81,7 @@ def _format_restored(result: RestoreResult) -> str:
     if result.is_aborted:
         lines = [f"the restore of {result.name} to {what} is aborted"]
     lines += [f"  volume {name}: WWID {wwid}" for name, wwid in result.wwids.items()]
-    lines += [f"  pair {name}: {state}" for name, state in result.pairs.items()]
+    lines += [f"  replication of {name}: {state}" for name, state in result.pairs.items()]
     return _add_notes(result, *lines)
 
 

@@ -108,6 +108,8 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
+    if args.size and args.size[0].isalpha() and args.name[:1].isdigit():
+        raise UserError(f"{args.size!r} is not a size", fix=f"put the name first: volume add {args.size} {args.name}")
     given = {name: value for name, value in vars(args).items() if value is not None}
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}

@@ -53,7 +53,9 @@ class JoinToken:
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
         word = "".join(text.lower().split())
         if word.startswith(_WITNESS_PREFIX):
-            raise UserError("this is a witness token, not a join token", fix="give it to pairvol init --witness")
+            raise UserError(
+                "this is a witness token, not a join token", fix="pairvol site token prints one at the first site"
+            )
         try:
             data = _decode_word(_PREFIX, word)
             is_replacement, serial, expires_at, fingerprint, secret, port, length = _HEADER.unpack_from(data)

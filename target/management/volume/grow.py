@@ -14,7 +14,7 @@ from storage_model.health.facts import name_volume
 from storage_model.management.command import Request
 from storage_model.management.plan import Plan
 from storage_model.management.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
-from storage_model.options.sizes import format_bytes, format_exact_size, parse_size
+from storage_model.options.sizes import check_whole_blocks, format_bytes, format_exact_size, parse_size
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import StatusFlag
 from target.configuration.pair_parameters import check_sizes
@@ -204,8 +204,7 @@ async def plan_growth(context: Context, request: _SizeRequest) -> Plan:
     """Return this site's part of the plan. Raises UserError unless its volume can have the size."""
     array, volume, size_bytes = context.array, _require_volume(context, request), request.size_bytes
     config, facts = volume.require(), await context.run(measure, request)
-    if size_bytes % config.block_length:
-        raise UserError(f"size: {size_bytes} bytes are not a whole number of {config.block_length}-byte blocks")
+    check_whole_blocks(size_bytes, config.block_length, "size")
     if size_bytes <= facts.volume_bytes:
         return Plan()
     if (control := volume.control) is not None and size_bytes > _find_peer_size(control):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError, did_you_mean, suggest_name
 from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
 from storage_model.management.command import Request
@@ -62,7 +62,9 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         replicas = list_replicas(sites[:1]) if is_local else [each for each in list_replicas(sites) if each[1].has_pair]
         if not (replicas or entry or sites[0].facts.was_removed):
             guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
-            raise UserError(f"there is no volume {name} at {context.site}{guess or '; see pairvol volume list'}")
+            raise UserError(
+                f"there is no volume {name} at {context.site}{guess or suggest_name(name, context.array.volumes)}"
+            )
         await _check_disks(replicas, name)
         plan, dead_hosts = Plan(), list_dead_hosts(sites, name, replicas)
         for site, each in replicas:
@@ -238,7 +240,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
         before = await inspect_sites(change.sites, name)
         replicas = list_replicas(before)
         if not (replicas if request.mode is not Mode.LOCAL else before[0].facts.volume):
-            raise UserError(f"there is no volume {name} at {context.site}", fix="see pairvol volume list")
+            raise UserError(f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}")
         volume = replicas[0][1]
         settings = _merge_settings(volume.settings, request)
         if settings.mode is Mode.LOCAL and volume.has_pair:

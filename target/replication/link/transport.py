@@ -253,7 +253,7 @@ class LinkTransport:
         if self._server is not None:
             await start_accepting(self._server)
         else:
-            log.info("connecting to %s at %s:%d (the lower serial number connects)", self._peer_name, *peers[0])
+            log.info("connecting to %s at %s:%d", self._peer_name, *peers[0])
             self._dialer = asyncio.create_task(self._dial())
 
     async def bind(self, listen: tuple[str, int]) -> None:

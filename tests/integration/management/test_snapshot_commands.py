@@ -156,7 +156,7 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
     wwids, options = await list_wwids(berlin), ("--force", "--keep-wwid", "--json")
     result = json.loads((await paris.cli("snapshot", "restore", "shop", "one", *options)).output)
     assert list(result["wwids"].values()) == await list_wwids(berlin) == wwids
-    assert (result["pairs"], result["notes"]) == ({"db": "PAIR", "logs": "PAIR"}, [])
+    assert (result["pairs"], result["notes"]) == ({"db": "in sync", "logs": "in sync"}, [])
     assert result["restored_bytes"] == 2 * len(OFFSETS) * 65536
     assert {contents(site, name) for site in (berlin, paris) for name in ("db", "logs")} == {b"aaa"}
     assert (await berlin.status(1)).role is PairRole.P_VOL
@@ -202,12 +202,16 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
     await add_group(sites, "active/passive")
     await berlin.manage("snapshot create", name="shop", snapshot="one")
     for verb, arguments, expected in (
-        ("create", {"name": "shpo"}, "berlin serves no volume, pair or group shpo.*did you mean shop"),
+        ("create", {"name": "shpo"}, "berlin serves no volume or group shpo.*did you mean shop"),
         ("create", {}, "already has a snapshot one; choose another name"),
         ("create", {"snapshot": "a/b"}, "is not a name"),
         ("create", {"snapshot": "resync-image"}, "is reserved"),
         ("create", {"site": "rome"}, "no such site; use berlin or paris"),
-        ("restore", {"snapshot": "other"}, "shop has no snapshot other at berlin; see .* list shop, and check --site"),
+        (
+            "restore",
+            {"snapshot": "other"},
+            "shop has no snapshot other at berlin; see .* list shop, and if it is at paris",
+        ),
         ("restore", {"name": "db"}, "covers all of shop; give shop instead of db"),
         ("restore", {"site": "paris"}, "run the command there"),
         ("restore", {"abort": True}, "is not being restored"),
