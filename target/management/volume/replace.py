@@ -20,7 +20,7 @@ from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.stores import VOLUME_REPLACE, ReplaceRequest, ReplaceResult
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
@@ -231,6 +231,8 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
     if is_intact and status.state is PairState.PAIR:
         losses.append(Loss(LossKind.REDUNDANCY, f"volume {volume.name} has only one replica until the copy has ended"))
     action = f"copy volume {volume.name} from {config.peer_site_name} to {path} at {site}"
+    if status.is_stretched and status.role is PairRole.P_VOL:
+        action += f", and make {config.peer_site_name} the primary site of group {pair.group}"
     plan = Plan((action,), tuple(dict.fromkeys(losses)), tuple(space))
     return _Move(volume, pair, path, size_bytes, plan, is_done, discards_writes)
 
