@@ -49,6 +49,9 @@ def parse_copy_rate(text: str, where: str) -> int:
     """
     if text.strip() == "unlimited":
         return 0
+    if _SIZE.fullmatch(text.strip()) is None:
+        fix = "give bytes (not bits) per second, such as 20M, or unlimited"
+        raise UserError(f"{where}: {text!r} is not a size", fix=fix)
     rate = parse_size(text, where)
     if rate < MINIMUM_COPY_RATE:
         raise UserError(f"{where}: {text} per second is too slow (use at least 64KiB, or unlimited)")

@@ -8,6 +8,8 @@ from dataclasses import KW_ONLY, dataclass, field
 
 from initiator_shim.pair_control.exit_codes import USER_ERROR
 
+SURPLUS_WORD = ""
+"""The key of ``replaced_options`` for a positional argument too many."""
 AddArguments = Callable[[argparse.ArgumentParser], object]
 
 
@@ -26,7 +28,7 @@ class Command(ABC):
     translate: Callable[[list[str]], list[str]] = list
     """Rewrites the arguments that argparse cannot parse, such as CCI's ``-fcx``."""
     replaced_options: Mapping[str, str] = field(default_factory=dict)
-    """The advice for each option that the command once had, or that users expect."""
+    """The advice for each option that the command once had, or that users expect, and for ``SURPLUS_WORD``."""
 
     @abstractmethod
     def declare(self, parser: argparse.ArgumentParser) -> None:

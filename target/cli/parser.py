@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Any, NoReturn
 
 from storage_model.errors import UserError, did_you_mean
+from target.cli.command import SURPLUS_WORD
 
 _MAX_LISTED_OPTIONS = 8
 
@@ -19,7 +20,7 @@ class OneLineParser(argparse.ArgumentParser):
         """Parse all of ``args``. A subparser rejects an unknown argument itself, because it knows the valid options."""
         options, unknown = super().parse_known_args(args, namespace)
         if unknown:
-            flag = unknown[0].partition("=")[0]
+            flag = unknown[0].partition("=")[0] if unknown[0].startswith("-") else SURPLUS_WORD
             replacement = (self.get_default("replaced_options") or {}).get(flag)
             guess = f": use {replacement}" if replacement else did_you_mean(flag, self._option_string_actions)
             self.error(f"unrecognized arguments: {' '.join(unknown)}{guess}")

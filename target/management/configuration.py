@@ -107,7 +107,10 @@ def _describe_array(context: Context) -> ProfileEntry:
 @handles(PORTAL_SET)
 async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetResult:
     """Make ``addresses`` the portals of the group ``tag``, or of the array's only group."""
-    if request.site not in (None, context.site, context.array.config.serial):
+    if (
+        request.site is not None
+        and context.array.config.find_serial(request.site, "SITE") != context.array.config.serial
+    ):
         raise UserError(f"this is {context.site}, not {request.site}", fix="set a site's portals on its own machine")
     async with context.this_site():
         groups = _list_groups(context.array.config)

@@ -274,6 +274,8 @@ async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemov
             raise UserError(
                 f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairvol config reload"
             )
+        if before is None:  # not an error, because the command can be repeated
+            context.progress(f"there is no host {name}{suggest_name(name, change.catalog.hosts)}")
         mappings = frozenset() if before is None else before.mappings
         missing = {each.volume for each in mappings}.difference(*(site.volumes for site in sites))
         lost = set(_select_volumes(context, sites, set(request.volumes) - missing))

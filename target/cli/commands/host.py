@@ -21,6 +21,7 @@ from storage_model.management.hosts import (
 )
 from target.cli.array_view import format_table
 from target.cli.client import Call, array_command, choosing_command
+from target.cli.command import SURPLUS_WORD
 from target.cli.connection import SiteRule
 
 MULTIPATH_CONF = """\
@@ -47,6 +48,7 @@ is not given. --group adds the volumes that the group has now.
 
 To move a host from another target, give its existing account with --chap-user and --chap-secret-file.
 """
+_VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
 _LIST_HEADER = ("HOST", "SITE", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
 
 
@@ -208,6 +210,7 @@ COMMANDS = [
         _build_add_request,
         epilog=_ADD_EPILOG,
         has_own_chap_options=True,
+        replaced_options=_VOLUME_ADVICE,
     ),
     array_command(HOST_LIST, "list the hosts and their sessions at both sites", _format_list, sites=SiteRule.ANY),
     choosing_command(
@@ -216,8 +219,13 @@ COMMANDS = [
         lambda args: _HOST_SET,
         _add_add_arguments,
         has_own_chap_options=True,
+        replaced_options=_VOLUME_ADVICE,
     ),
     array_command(
-        HOST_REMOVE, "remove a host, or some of its volumes, at both sites", _format_removed, _add_remove_arguments
+        HOST_REMOVE,
+        "remove a host, or some of its volumes, at both sites",
+        _format_removed,
+        _add_remove_arguments,
+        replaced_options=_VOLUME_ADVICE,
     ),
 ]

@@ -1,5 +1,6 @@
 """The commands ``pairvol job list`` and ``cancel``. [IO]"""
 
+import argparse
 import time
 
 from storage_model.management.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
@@ -26,6 +27,12 @@ def _format_list(result: JobList) -> str:
     return "\n".join(format_table(rows)) if result.jobs else f"no job is running at {result.site}"
 
 
+def _parse_id(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 20):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a job ID; give the number that pairvol job list shows")
+    return int(text)
+
+
 def _format_cancelled(result: CancelResult) -> str:
     outcome = "has ended" if result.has_ended else "ends when its current change is complete; see pairvol job list"
     return f"job {result.job.id}, {result.job.command}, {outcome}"
@@ -37,7 +44,7 @@ COMMANDS = [
         JOB_CANCEL,
         "cancel a running command",
         _format_cancelled,
-        lambda parser: parser.add_argument("id", type=int, metavar="ID", help="the job's ID in pairvol job list"),
+        lambda parser: parser.add_argument("id", type=_parse_id, metavar="ID", help="the job's ID in pairvol job list"),
         epilog=_CANCEL_EPILOG,
         sites=SiteRule.CHOSEN,
     ),

@@ -37,7 +37,7 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES, pair_as_json
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.cli.client import ClientCommand, Runner, add_dry_run, add_force, print_plan
-from target.cli.command import print_error
+from target.cli.command import SURPLUS_WORD, print_error
 from target.cli.connection import SiteRule, parse_seconds
 from target.cli.pair_steps import (
     add_owner,
@@ -69,6 +69,7 @@ _VERIFY_EPILOG = """\
 Run this at the primary site, while the volume is in sync. The arrays exchange digests, not data. Regions that differ
 are reported, and not repaired. The exit status is 1 if regions differ, or if the comparison was aborted."""
 _EMPTY_COPY_SECONDS = 0.9
+_SITE_ADVICE = dict.fromkeys(("--site", "--to", SURPLUS_WORD), "this command at the site that is to be the primary")
 _CCI_OPTIONS = {"-g": "NAME", "-d": "NAME --single"}
 
 _IS_REACHED: dict[str, Callable[[PairStatus], bool]] = {
@@ -357,7 +358,12 @@ COMMANDS = [
         _check_resync,
         epilog=_RESYNC_EPILOG,
         sites=SiteRule.ANY,
-        replaced_options={**_CCI_OPTIONS, "--good": "--from SITE", "--swap": "pairvol pair swap"},
+        replaced_options={
+            **_CCI_OPTIONS,
+            "--good": "--from SITE",
+            "--swap": "pairvol pair swap",
+            SURPLUS_WORD: "--from SITE",
+        },
     ),
     ClientCommand(
         "pair swap",
@@ -366,7 +372,7 @@ COMMANDS = [
         _add_swap_arguments,
         epilog=_SWAP_EPILOG,
         sites=SiteRule.CHOSEN,
-        replaced_options={**_CCI_OPTIONS, "--force": "pairvol pair takeover"},
+        replaced_options={**_CCI_OPTIONS, **_SITE_ADVICE, "--force": "pairvol pair takeover"},
     ),
     ClientCommand(
         "pair takeover",
@@ -376,7 +382,7 @@ COMMANDS = [
         lambda args: parse_owner(args.owner),
         epilog=_TAKEOVER_EPILOG,
         sites=SiteRule.CHOSEN,
-        replaced_options={**_CCI_OPTIONS, "--yes-i-know": "--force alone"},
+        replaced_options={**_CCI_OPTIONS, **_SITE_ADVICE, "--yes-i-know": "--force alone"},
     ),
     ClientCommand(
         "pair throttle",

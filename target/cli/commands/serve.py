@@ -134,6 +134,7 @@ def _add_fault_arguments(parser: argparse.ArgumentParser) -> None:
 def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options for the state directory, monitoring, tracing and checking."""
     parser.add_argument(
+        "-a",
         "--state-dir",
         metavar="DIR",
         help="directory for metadata, default volume files and the settings that commands make"

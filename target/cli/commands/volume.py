@@ -28,6 +28,7 @@ from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from target.cli.array_view import format_table
 from target.cli.client import ClientCommand, array_command, print_plan, print_result
+from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
 from target.cli.selection import add_json, find_volume
@@ -36,6 +37,7 @@ from target.configuration.volumes import list_add_options
 from target.volumes.block_device import find_stable_path
 
 _REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive"}
+_SIZE_ADVICE = dict.fromkeys(("--size", SURPLUS_WORD), "one name, and then the size as one word, such as db 64M")
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
 an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
@@ -272,7 +274,7 @@ COMMANDS = [
         _build_add_request,
         _get_exit_status,
         epilog=_ADD_EPILOG,
-        replaced_options=_REPLACED_OPTIONS,
+        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(
@@ -290,6 +292,7 @@ COMMANDS = [
         _format_grown,
         _add_grow_arguments,
         epilog=_GROW_EPILOG,
+        replaced_options=_SIZE_ADVICE,
     ),
     array_command(
         VOLUME_REPLACE,

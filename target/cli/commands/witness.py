@@ -26,6 +26,7 @@ _ETCD_OPTIONS = ("ca", "certificate", "private_key", "user", "password_file", "k
 
 def _add_state_dir(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
+        "-a",
         "--state-dir",
         metavar="DIR",
         help="default: /var/lib/pairvol-witness for root, else ~/.local/state/pairvol-witness",
