@@ -31,7 +31,7 @@ _HEADER = (
 )
 _DESCRIPTION = """\
 Measure pairvol under the loads of a cluster (about 9 minutes). The reference is tgt with one unreplicated file or, over
-the 2 ms link, the physical limit of one command per round trip and queue slot. The loads at the P-VOL also run on a
+the 2 ms link, the physical limit of one command per round trip and queue slot. The loads at the primary also run on a
 replicating QEMU. The figures are medians of the rounds.
 """
 _EPILOG = """\

@@ -62,7 +62,7 @@ class Report:
             if result and result.qemu_iops is not None and result.qemu_ratio is not None:
                 figures = map(format_figure, (result.iops, result.qemu_iops))
                 lines.append([str(row.run.load), *figures, _bold_if_slower(result.qemu_ratio)])
-        return _table(["load", "P-VOL IOPS", "QEMU IOPS", "ratio"], lines) if lines else _NOT_MEASURED
+        return _table(["load", "primary IOPS", "QEMU IOPS", "ratio"], lines) if lines else _NOT_MEASURED
 
     def scale_table(self) -> str:
         lines = [(name, str(figure)) for name, figure in self.scale.items()]

@@ -19,11 +19,11 @@ class Volume(StrEnum):
     QEMU = "QEMU"
     UNREPLICATED = "unreplicated"
     SHIM = "unreplicated, via shim"
-    P_VOL = "P-VOL"
-    S_VOL = "S-VOL"
-    DISTANT_P_VOL = "P-VOL, 2 ms link"
-    DISTANT_S_VOL = "S-VOL, 2 ms link"
-    ACTIVE_PASSIVE = "P-VOL, active/passive"
+    P_VOL = "primary"
+    S_VOL = "secondary"
+    DISTANT_P_VOL = "primary, 2 ms link"
+    DISTANT_S_VOL = "secondary, 2 ms link"
+    ACTIVE_PASSIVE = "primary, active/passive"
 
 
 def format_size(length: int) -> str:
@@ -173,7 +173,7 @@ CHECK_ROWS = (
     Row(Run(Volume.UNREPLICATED, replace(_WRITE, length=512)), Run(Volume.UNREPLICATED, _WRITE), 0.45),
     # Regression: random writes to a large volume wait for the write-intent log, as would a reference on the pair.
     _versus_tgt(Volume.P_VOL, _WIDE_WRITE, 0.16),
-    # Regression: a write at the S-VOL takes two round trips.
+    # Regression: a write at the secondary takes two round trips.
     Row(Run(Volume.DISTANT_S_VOL, _LONE_WRITE), Run(Volume.DISTANT_P_VOL, _LONE_WRITE), 0.7),
     Row(
         Run(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, length=64 * KIB)),

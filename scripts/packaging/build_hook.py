@@ -8,7 +8,6 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import shtab
-from argparse_manpage.manpage import Manpage
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 _RELATIVE_LINK = re.compile(r"\]\((?!\w+:)([^)#]+)")
@@ -46,15 +45,15 @@ class BuildHook(BuildHookInterface):
         return {str(file): str(COMMIT_FILE.relative_to(root))}
 
     def _generate(self) -> Iterator[tuple[str, str]]:
-        """Yield the path and the text of the manual page and of each completion."""
+        """Yield the path and the text of each manual page and completion."""
+        from scripts.packaging.man_pages import render_pages
         from target.cli.arguments import argument_parser
 
         parser = argument_parser()
         yield "bash-completion/completions/pairvol", shtab.complete(parser, "bash")
         yield "zsh/site-functions/_pairvol", shtab.complete(parser, "zsh")
-        about = {"project_name": "pairvol", "version": self.metadata.version, "description": parser.description}
-        notes, parser.epilog = str(parser.epilog).replace("-", r"\-"), None  # the formatter would reflow its columns
-        yield "man/man1/pairvol.1", f"{Manpage(parser, _data=about)}\n.SH NOTES\n.nf\n{notes}.fi\n"
+        for name, text in render_pages(self.metadata.version):
+            yield f"man/man1/{name}.1", text
 
 
 def _linked(path: Path, seen: set[Path]) -> Iterator[Path]:

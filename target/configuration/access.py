@@ -144,7 +144,7 @@ class AccessConfig(ChapConfig, frozen=True, kw_only=True):
     """Whether the initiator is an [administrator](security.md#administrators), which may control pairs and manage the
     array."""
     near: Annotated[bool | None, FILE_ONLY] = None
-    """Whether these hosts are at this array's site. For stretched pairs, ALUA then directs them to their own site."""
+    """Whether these hosts are at this array's site. ALUA then directs them to it for active/active volumes."""
 
     def check(self) -> None:
         if self.luns is not None and self.volumes is not None:

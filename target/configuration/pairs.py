@@ -49,7 +49,7 @@ class PairConfig(Table, frozen=True, kw_only=True):
     """Whether the pair is [active/active](active-active.md). It must be the same for all pairs of a group, and requires
     fence level `"never"`."""
     uses_read_lease: Annotated[bool, _READS, RecordedAs("reads")] = field(name="reads", default=False)
-    """The [read mode](active-active.md#read-modes) of a stretched pair: `"confirmed"` or `"lease"`."""
+    """The [read mode](active-active.md#read-modes) of an active/active pair: `"confirmed"` or `"lease"`."""
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:

@@ -40,7 +40,7 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
     peer_site: Annotated[str, NAME] = ""
     """The name of the peer's site."""
     peer_serial: Annotated[str, _PEER_SERIAL, RecordedAs("peer_serial")]
-    """The peer's serial number."""
+    """The peer's `serial`."""
     waits_for_peer: bool = field(name="wait_for_peer", default=False)
     """Whether an array with a new state directory rejects I/O to paired volumes until it has reached its peer, and any
     other waits up to 3 s for it at a start. `pairvol join` sets it, so that a

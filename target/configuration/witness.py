@@ -32,7 +32,7 @@ class WitnessConfig(Table, frozen=True, kw_only=True):
     """The witness's endpoints, account and TLS files (PEM)."""
 
     endpoints: Annotated[tuple[Endpoint, ...], list_of(_parse_endpoint, lambda endpoint: endpoint.url)]
-    """The URLs of all members of one etcd cluster, 1 to 16. The scheme is `http` or `https`, and the default port is
+    """The URL of the witness, or of up to 16 members of one etcd cluster, with `http` or `https`. The default port is
     2379."""
     user: str = ""
     """The etcd user, who needs `readwrite` on the prefix `pairvol/`. Requires a password."""

@@ -4,6 +4,7 @@ A page marks such a part with ``<!-- generated: NAME -->`` and ``<!-- end -->``.
 out of date; ``python -m tests.support.generated_pages`` updates all of them, and the README's chart.
 """
 
+import argparse
 import ast
 import inspect
 import json
@@ -25,12 +26,12 @@ from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.site_names import SiteNames
-from storage_model.standards.scsi_sense_codes import AscAscq
+from target.cli.command import Command
+from target.cli.table import load_commands
 from target.configuration.config import list_sections
 from target.configuration.schema import Key, Table, list_keys, write_value
 from target.management.web.metrics import render_metrics
 from target.management.web.status import build_status
-from target.replication.data_path.host_access import ACCESS_TABLE
 from target.testing import ArrayPair
 from tests.support.pages import ROOT, pages
 
@@ -42,7 +43,8 @@ _VERB_LABELS = {
     PairVerb.SWAP_RESYNC: "swap resync",
     PairVerb.RELEASE: "owner's RELEASE",
 }
-_TOML_TYPES = {str: "string", int: "integer", bool: "boolean", list: "list", object: "string or list"}
+_MAX_OPTIONS = 5
+_TYPE_NOTES = {int: " (integer)", list: " (list)", object: " (string or list)"}
 _HOST_VISIBLE_TIMEOUTS = {
     "PEER_TIMEOUT_SECONDS": "Silence after which an array closes the link",
     "STRETCHED_PEER_TIMEOUT_SECONDS": "The same, with active/active volumes",
@@ -81,11 +83,6 @@ def _state_diagram() -> str:
     return f"```mermaid\nflowchart LR\n{''.join(lines)}```\n"
 
 
-def _host_access() -> str:
-    rows = ((case.value, rule.reads.value, rule.writes.value) for case, rule in ACCESS_TABLE.items())
-    return _table(("replica", "READ", "WRITE"), rows)
-
-
 def _format_code(asc_ascq: int) -> str:
     return f"{asc_ascq >> 8:02X}/{asc_ascq & 0xFF:02X}"
 
@@ -95,9 +92,37 @@ def _pair_sense_codes() -> str:
     return _table(("code", "meaning"), ((f"{r.sense_key:X}/{_format_code(r.asc_ascq)}", r.text) for r in refusals))
 
 
-def _standard_sense_codes() -> str:
-    rows = ((_format_code(code), code.name.replace("_", " ").replace("I T ", "I_T ")) for code in sorted(AscAscq))
-    return _table(("ASC/ASCQ", "name"), rows)
+def _format_argument(action: argparse.Action) -> str:
+    """Return one argument of a synopsis. An option appears by its first name."""
+    name = str(action.metavar or "|".join(map(str, action.choices or ())) or action.dest.upper())
+    forms: dict[object, str] = {0: "", "?": f"[{name}]", "*": f"[{name}...]", "+": f"{name}..."}
+    text = " ".join([*action.option_strings[:1], forms.get(action.nargs, name)]).strip()
+    return f"[{text}]" if action.option_strings and not action.required else text
+
+
+def _synopsis(command: Command) -> str:
+    parser = argparse.ArgumentParser(add_help=False)
+    command.declare(parser)
+    common = {"--dry-run", "--force", "--json", "--single", "--instance", "-a", "-d", "-g"}
+    actions = [
+        action
+        for group in parser._action_groups
+        for action in group._group_actions
+        if group.title != "connection" and action.help != argparse.SUPPRESS and common.isdisjoint(action.option_strings)
+    ]
+    options = [_format_argument(each) for each in actions if each.option_strings and not each.required]
+    others = [_format_argument(each) for each in actions if not each.option_strings or each.required]
+    if len(options) > _MAX_OPTIONS and not command.name.startswith("cci "):
+        options = ["[OPTION...]"]
+    return " ".join([command.name, *others, *options])
+
+
+def _commands(*, is_cci: bool) -> str:
+    commands = (each for each in load_commands() if each.name.startswith("cci ") is is_cci)
+    rows = (
+        (f"`{_synopsis(each)}`".replace("|", r"\|"), f"{each.help[0].upper()}{each.help[1:]}.") for each in commands
+    )
+    return _table(("pairvol", "effect"), rows)
 
 
 def _metrics() -> str:
@@ -116,8 +141,8 @@ def _metrics() -> str:
     for family in text_string_to_metric_families(text):
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = ", ".join(f"`{label}`" for label in family.samples[0].labels if label != "le")
-        rows.append((f"`{name}`", family.type, labels, family.documentation))
-    return _table(("metric", "type", "labels", "meaning"), rows)
+        rows.append((f"`{name}`", labels, family.documentation))
+    return _table(("metric", "labels", "meaning"), rows)
 
 
 def _format_timeout(name: str) -> str:
@@ -156,8 +181,8 @@ def _configuration_keys(table: type[Table]) -> str:
     for name, key in list_keys(table).items():
         if name != FORBIDDEN_KEY:
             meaning, _, default = docstrings[key.attribute].removesuffix(".").partition(". Default: ")
-            rows.append((f"`{name}`", _TOML_TYPES[key.kind], default or _format_default(key), f"{meaning}."))
-    return _table(("key", "type", "default", "meaning"), rows)
+            rows.append((f"`{name}`{_TYPE_NOTES.get(key.kind, '')}", default or _format_default(key), f"{meaning}."))
+    return _table(("key", "default", "meaning"), rows)
 
 
 def _benchmark_results(part: str) -> str:
@@ -166,12 +191,16 @@ def _benchmark_results(part: str) -> str:
 
 GENERATORS: dict[str, Callable[[], str]] = {
     "state-diagram": _state_diagram,
-    "host-access": _host_access,
     "pair-sense-codes": _pair_sense_codes,
-    "standard-sense-codes": _standard_sense_codes,
+    "commands": partial(_commands, is_cci=False),
+    "cci-commands": partial(_commands, is_cci=True),
     "metrics": _metrics,
     "timeouts": _timeouts,
-    **{f"keys-{name}": partial(_configuration_keys, key.section) for name, key in list_sections().items()},
+    **{
+        f"keys-{name}": partial(_configuration_keys, key.section)
+        for name, key in list_sections().items()
+        if name != "discovery"
+    },  # its keys are among those of [[access]]
     **{name: partial(_benchmark_results, name) for name in PAGE_PARTS},
 }
 

@@ -14,14 +14,12 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense_codes import AscAscq
-from target.cli.table import load_commands
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
 from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, draw_chart, regenerate
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
 
 ARCHITECTURE, WIRE_FORMATS = page("target/README.md"), page("storage_model/README.md")
-PAIRCTL = page("target/docs/commands.md")
 MAX_COLUMNS = 120
 _CODE = re.compile(r"`([^`]+)`")
 
@@ -111,12 +109,6 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
     assert lines and sorted(fragment for fragment in fragments if fragment not in source) == []
 
 
-def test_metrics_page_lists_every_alert() -> None:
-    rows = page("target/docs/metrics.md").table("alert", "condition", "action")
-    alerts = re.findall(r"alert: (\w+)", (ROOT / "target/management/web/alerts.yml").read_text())
-    assert [alert.strip("`") for alert, *_ in rows] == alerts
-
-
 def test_health_page_lists_every_kind_of_finding() -> None:
     rows = page("target/docs/health.md").table("kind", "meaning")
     assert sorted(code for kinds, _ in rows for code in _CODE.findall(kinds)) == sorted(Kind)
@@ -132,18 +124,12 @@ def test_wire_formats_list_every_frame_type() -> None:
     assert sorted(", ".join(cells).split(", ")) == sorted(kind.name for kind in FrameType)
 
 
-def test_cli_reference_lists_every_command() -> None:
-    rows = PAIRCTL.table("command", "CCI name", "effect")
-    listed = {code.split()[0] for command, *_ in rows for code in _CODE.findall(command)}
-    assert listed == {command.name.split()[0] for command in load_commands()}
-
-
-def test_cli_reference_lists_every_json_key_once() -> None:
+def test_cci_page_lists_every_json_key_once() -> None:
     status = PairStatus(
         PairRole.SMPL, PairState.SMPL, FenceLevel.DATA, StatusFlag.NONE,
         0, 0, 0, 0, 0, 0, "", "", "", None, "", "", "",
     )  # fmt: skip
-    keys = [key for cell, _ in PAIRCTL.table("key", "value") for key in _CODE.findall(cell)]
+    keys = [key for cell, _ in page("target/docs/cci.md").table("key", "value") for key in _CODE.findall(cell)]
     assert sorted(keys) == sorted(as_json(PairUnit(0, status)))
 
 

@@ -34,7 +34,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Pair {{ $labels.pair }} is suspended after an error (PSUE) and is not replicating"
+          summary: "Pair {{ $labels.pair }} is suspended after an error and is not replicating"
           description: "Run pairvol status for the cause and the recovery command."
       - alert: PairvolReplicaNeedsOperator
         expr: pairvol_pair_trouble{kind=~"split_brain|rolled_back|disk_failed"} == 1
@@ -59,7 +59,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Stretched pair {{ $labels.pair }} would not survive the loss of a site"
+          summary: "Active/active pair {{ $labels.pair }} would not survive the loss of a site"
           description: "Run pairvol status for the reason."
       - alert: PairvolWitnessUnusable
         expr: pairvol_witness_usable == 0 and on (instance) pairvol_pair_stretched == 1
@@ -99,7 +99,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Array {{ $labels.instance }} or its peer has no consistent copy during a resync"
-          description: "Keep the source site running until the pair is in PAIR. pairvol health gives the cause."
+          description: "Keep the source site running until the pair is in sync. pairvol health gives the cause."
       - alert: PairvolCertificateExpiring
         expr: pairvol_health_findings{kind="certificate"} > 0
         labels: {severity: warning}

@@ -29,7 +29,7 @@ _IO_COUNTERS = (
 )
 _BUCKETS = *map(str, LATENCY_BUCKETS_SECONDS), "+Inf"
 _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]], ...] = (
-    ("p_vol", "1 if this array has the P-VOL.", lambda pair: pair["role"] == "P-VOL"),
+    ("p_vol", "1 if this array has the primary replica.", lambda pair: pair["role"] == "P-VOL"),
     (
         "differing_bytes",
         "Out-of-sync bytes that a resync has to copy; absent if unknown.",
@@ -42,7 +42,7 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]]
     ),
     ("epoch", "Epoch of the pair's latest committed state.", lambda pair: pair["epoch"]),
     ("witness", "1 if the witness is the pair's arbiter.", lambda pair: pair["arbiter"] == "witness"),
-    ("stretched", "1 if the pair is stretched (active/active).", lambda pair: pair["stretched"]),
+    ("stretched", "1 if the pair is active/active.", lambda pair: pair["stretched"]),
     ("protected", "1 if the pair would survive the loss of either array now.", lambda pair: pair["protected"]),
     (
         "standalone",
@@ -120,7 +120,7 @@ class _Collector(Collector):
         array, link = self._status["array"], self._status["link"]
         yield InfoMetricFamily(
             "pairvol_array",
-            "Name, serial number and version of the array.",
+            "Identity and version of the array.",
             {key: array[key] for key in ("name", "serial", "version")},
         )
         yield GaugeMetricFamily("pairvol_start_time_seconds", "Unix time at which the array started.", array["since"])

@@ -29,9 +29,9 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
-    array, config = prefix / "bin/pairvol serve", tmp_path / "site-a.toml"
-    config.write_text(output(array, "--example", "site-a"))
-    assert "configuration is valid" in output(array, "--config", config, "--portal", "127.0.0.1:0", "--check")
+    pairvol, config = prefix / "bin/pairvol", tmp_path / "site-a.toml"
+    config.write_text(output(pairvol, "config", "example", "site-a"))
+    assert "configuration is valid" in output(pairvol, "config", "check", "--config", config, "--portal", "127.0.0.1:0")
 
 
 def test_fixtures_need_only_pytest(prefix: Path, tmp_path: Path) -> None:
@@ -46,19 +46,25 @@ def test_fixtures_need_only_pytest(prefix: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
-        ("pairvol serve", "write-protected  serve the volume read-only"),
-        ("pairvol", "--witness-ca"),
-        ("pairvol shim", "--deadline"),
-        ("pairvol", "--yes-i-know"),
+        ("pairvol", "pairvol-volume(1)"),
+        ("pairvol-serve", "write-protected  serve the volume read-only"),
+        ("pairvol-shim", "--deadline SECONDS"),
+        ("pairvol-volume", "pairvol volume grow db 200G"),
+        ("pairvol-cci", "--yes-i-know NAME"),
     ],
 )
 def test_man_finds_a_page(command: str, expected: str, prefix: Path, require_tool: Callable[[str], str]) -> None:
     assert expected in output("env", "-i", f"PATH={prefix}/bin:/usr/bin", require_tool("man"), command)
 
 
-def test_bash_completes_a_verb(prefix: Path) -> None:
-    script = f". {prefix}/share/bash-completion/completions/pairvol; COMP_WORDS=(pairvol tak); COMP_CWORD=1"
-    assert output("bash", "-c", f"{script}; _shtab_cli; echo ${{COMPREPLY[@]}}").split() == ["takeover"]
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [("vol", "volume"), ("pair tak", "takeover"), ("volume add db --active-a", "--active-active")],
+)
+def test_bash_completes_a_word(typed: str, expected: str, prefix: Path) -> None:
+    script = f". {prefix}/share/bash-completion/completions/pairvol; COMP_WORDS=(pairvol {typed})"
+    script += f"; COMP_CWORD={len(typed.split())}; _shtab_pairvol; echo ${{COMPREPLY[@]}}"
+    assert output("bash", "-c", script).split() == [expected]
 
 
 def test_installed_documents_have_no_broken_links(prefix: Path) -> None:

@@ -58,7 +58,7 @@ def processes_in(directory: Path) -> list[str]:
 def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp_path: Path) -> None:
     directory, results = tmp_path / ("long" * 30), tmp_path / "results.json"
     directory.mkdir()
-    near, distant = "unreplicated: write, FUA, depth 16", "S-VOL, 2 ms link: write, depth 1, reserved"
+    near, distant = "unreplicated: write, FUA, depth 16", "secondary, 2 ms link: write, depth 1, reserved"
     assert command.main([*SHORT, f"--directory={directory}", f"--json={results}", "--only", near, distant]) == 0
     rows = Report.load(results).rows
     assert list(rows) == [near, distant]

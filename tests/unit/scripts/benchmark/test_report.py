@@ -22,8 +22,8 @@ def test_table_marks_a_faster_tgt_and_a_missed_goal() -> None:
     results = Result(12345, 80, 1234, 12345, 1.0), Result(900, 80, 1234, 1000, 0.9)
     report = Report("", {str(row.run): result for row, result in zip(rows, results, strict=True)})
     assert report.table(rows).splitlines()[2:] == [
-        "| P-VOL | read | 12,300 | 80 | 1,230 | 12,300 | 1.00 | 1 |",
-        "| P-VOL | write + flush, over 32 GiB, reserved | 900 | 80 | 1,230 | 1,000 | **0.90** | 1 (missed) |",
+        "| primary | read | 12,300 | 80 | 1,230 | 12,300 | 1.00 | 1 |",
+        "| primary | write + flush, over 32 GiB, reserved | 900 | 80 | 1,230 | 1,000 | **0.90** | 1 (missed) |",
     ]
 
 
@@ -32,7 +32,7 @@ def test_figures_of_qemu_and_scale_are_shown_only_if_measured(tmp_path: Path) ->
     assert "|" not in report.qemu_table() + report.scale_table()
     assert "QEMU" not in chart.draw(report.chart_groups())
 
-    report.rows["P-VOL: write, reserved"] = Result(3000, 1, 1, 6000, 0.5, qemu_iops=4000, qemu_ratio=0.75)
+    report.rows["primary: write, reserved"] = Result(3000, 1, 1, 6000, 0.5, qemu_iops=4000, qemu_ratio=0.75)
     report.scale = {"verify": Figure(84_600, "s", "extrapolated from 15 s"), "threads": Figure(3024)}
     report.save(tmp_path / "results.json")
     report = Report.load(tmp_path / "results.json")
