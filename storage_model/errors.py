@@ -99,4 +99,6 @@ def suggest_name(word: str, known: Iterable[str]) -> str:
     """Return the suffix for an unknown name: the closest of the ``known`` names, or else the first few of them."""
     names = sorted(known)
     listed = ", ".join(names[:_MAX_SUGGESTED_NAMES]) + (", ..." if len(names) > _MAX_SUGGESTED_NAMES else "")
-    return did_you_mean(word, names) or (f"; choose one of these: {listed}" if names else "; there is none")
+    return did_you_mean(word, names) or (
+        f"; choose one of these: {listed}" if names else "; there are none to choose from"
+    )

@@ -175,6 +175,8 @@ async def open_session(
             text = f"{endpoint.site}: {text}" if endpoint.site else text
             if session is None and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
                 raise _not_running(endpoint.url) from None
+            if session is None and args.array is None and endpoint.url == _DEFAULT_ARRAY_URL:
+                text += "; start pairvol serve, or select an array with -a STATE_DIR or -a iscsi://HOST"
             if session is not None or endpoint is endpoints[-1] or not isinstance(error, SessionLost | CommandTimeout):
                 raise _ArrayFailed(text) from None
             sys.stderr.write(f"pairvol: {text}; trying the other site\n")
@@ -230,6 +232,7 @@ def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
         raise UserError(f"{path}: permission denied", fix="use sudo, or run pairvol as the array's user") from None
     except OSError:
         if not os.path.isdir(state_dir):
-            raise UserError(f"{flag} {state_dir}: expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
+            problem = f"{flag} {state_dir}: no such directory"
+            raise UserError(problem, fix="expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
         raise _not_running(state_dir) from None
     return UnitUrl(Address(path, 0), None, None)

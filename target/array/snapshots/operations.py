@@ -24,6 +24,8 @@ def find_volumes(array: Array, name: str) -> list[str]:
     if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
         return found
     hint = suggest_name(name, _list_names(config))
+    if scope := next((each.scope for each in records if each.name == name), None):
+        hint = f"; it is a snapshot, so put the volume or group first: {scope} {name}"
     raise UserError(f"{config.site_name} serves no volume or group {name[:80]}{hint}")
 
 

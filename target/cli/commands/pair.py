@@ -260,6 +260,8 @@ async def _promote(
         report.note(
             args.name, f"this is the primary site already; to change that, run this at {units[0].status.peer_name}"
         )
+    if not needs_peer and lost is None and plan.actions:
+        report.note(args.name, f"{units[0].status.peer_name} is connected, so this is a swap, which loses nothing")
     plan.require_confirmation(is_forced=args.force)
     results = await take_over_and_restore(session, units, args, report)
     return OK if max(results.values()) <= TakeoverResult.PVOL_PSUE else USER_ERROR

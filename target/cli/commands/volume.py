@@ -36,7 +36,8 @@ from target.configuration.schema import Help, Metavar
 from target.configuration.volumes import list_add_options
 from target.volumes.block_device import find_stable_path
 
-_REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive"}
+_MODES = "--active-active, --active-passive or --local"
+_REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive", "--mode": _MODES}
 _SIZE_ADVICE = dict.fromkeys(("--size", SURPLUS_WORD), "one name, and then the size as one word, such as db 64M")
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
@@ -284,7 +285,7 @@ COMMANDS = [
         _add_set_arguments,
         exit_status=_get_exit_status,
         epilog=_SET_EPILOG,
-        replaced_options=_REPLACED_OPTIONS | {"--size": "pairvol volume grow"},
+        replaced_options=_REPLACED_OPTIONS | {"--size": "pairvol volume grow", SURPLUS_WORD: _MODES},
     ),
     array_command(
         VOLUME_GROW,
