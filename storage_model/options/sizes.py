@@ -38,7 +38,7 @@ def parse_size(text: str, where: str) -> int:
 def check_whole_blocks(size_bytes: int, block_bytes: int, where: str) -> None:
     """Raise UserError, prefixed with ``where``, unless the size is a multiple of the block size."""
     if size_bytes % block_bytes:
-        fix = f"add a unit, such as {size_bytes}M, or use {size_bytes + -size_bytes % block_bytes}"
+        fix = f"add a unit, or use {size_bytes + -size_bytes % block_bytes}"
         raise UserError(f"{where}: {size_bytes} bytes are not a whole number of {block_bytes}-byte blocks", fix=fix)
 
 

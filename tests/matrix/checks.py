@@ -40,7 +40,7 @@ async def check_healthy_volume(installation: Installation, volume: Volume, *, is
         )
         installation.check(is_usable, Property.TRUTHFUL, f"HEALTHY, but the path to {name} is {path}")
         sizes |= {path.size_bytes} if path is not None and path.is_active else set()
-        if row["pair_state"] == "PAIR":
+        if row["pair_state"].startswith("in sync"):
             with open(row["file"], "rb") as file:
                 difference = volume.contents.describe_difference(decode_regions(file.read(VOLUME_BYTES)))
             installation.check(not difference, Property.NO_LOSS, f"the file of {name}: {difference}")

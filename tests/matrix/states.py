@@ -327,7 +327,9 @@ class StoreForeign(MovedAway):
 
     async def enter(self) -> None:
         installation = self.installation
-        self._is_mirrored = (await installation.find_volume(installation.here, "db"))["pair_state"] == "PAIR"
+        self._is_mirrored = (await installation.find_volume(installation.here, "db"))["pair_state"].startswith(
+            "in sync"
+        )
         await super().enter()
 
     async def repair(self) -> None:
@@ -418,7 +420,7 @@ class Suspended(State):
 
     async def enter(self) -> None:
         installation = self.installation
-        if (await installation.find_volume(installation.here, "db"))["pair_state"] == "PAIR":
+        if (await installation.find_volume(installation.here, "db"))["pair_state"].startswith("in sync"):
             await installation.must(installation.sites.berlin, "pair split db")
 
 
@@ -448,7 +450,7 @@ class Joining(State):
         await wait_until(partial(self._is_copying, berlin), what="the copy", interval=0.3)
 
     async def _is_copying(self, site: ManagedSite) -> bool:
-        return (await self.installation.find_volume(site, "db"))["pair_state"] in ("COPY", "PAIR")
+        return (await self.installation.find_volume(site, "db"))["pair_state"].startswith(("copying", "in sync"))
 
     async def repair(self) -> None:
         await self._pairing

@@ -59,7 +59,7 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
         lines = await list_events(berlin)
         for pattern in (
             "paris: link to .* is up",
-            "paris: pair db: .*SMPL.* -> ",
+            "paris: pair db: .*not paired.* -> ",
             rf"berlin: create db \(no copy\) by .*{user}.*: accepted",
             f"berlin: config reload by .*{user}.*: completed",
             f"paris: split log by {OPERATOR} from 127.0.0.1: refused: the volume is not paired",

@@ -85,7 +85,9 @@ async def hosts_write(arrays: PairOfArrays) -> AsyncIterator[None]:
         await asyncio.gather(*tasks)
     print(f"{len(pauses)} writes, the longest took {max(pauses) * 1000:.0f} ms")
     log = arrays.a.log[logged[0] :] + arrays.b.log[logged[1] :]
-    assert not [text for text in ("is down", "tiebreak started", "PSUE", "could not reconnect") if text in log], log
+    assert not [
+        text for text in ("is down", "tiebreak started", "-> suspended", "could not reconnect") if text in log
+    ], log
     assert arrays.equal()
 
 

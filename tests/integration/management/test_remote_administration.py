@@ -21,11 +21,11 @@ async def test_printed_profile_manages_both_sites_and_survives_the_loss_of_one(t
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         profile = tmp_path / "profile.toml"
         profile.touch(0o600)
-        profile.write_text((await sites["berlin"].cli("profile")).output)
+        profile.write_text((await sites["berlin"].cli("config", "profile")).output)
         remote = "target", "--profile", str(profile)
         reloaded = await run_module(*remote, "-a", "paris", "config", "reload")
         assert reloaded.output.startswith("paris: configuration reloaded")
-        assert "run it on the array's machine" in (await run_module(*remote, "profile")).error
+        assert "run it on the array's machine" in (await run_module(*remote, "config", "profile")).error
         await sites["berlin"].kill()
         listed = await run_module(*remote, "host", "list")
         assert listed.status == 0 and "berlin: cannot connect" in listed.error and "paris" in listed.output

@@ -64,7 +64,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
     before, reservations = await a.status(0), await equal_tables(arrays)
 
     result = await add(a, "log", **SHOP)
-    assert (result["lun"], result["state"], result["is_changed"]) == (1, "PAIR", True)
+    assert (result["lun"], result["state"], result["is_changed"]) == (1, "in sync", True)
     await until_protected(1, arrays.a, arrays.b)
     assert (await b.status(1)).role is PairRole.P_VOL, "the new pair has its P-VOL where the group has"
     assert (await a.write(1, 0, DATA)).status == 0 and (await b.read(1, 0)).data_in == DATA
@@ -85,7 +85,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
     again = await add(a, "log", **SHOP)
     assert again["lun"] == 2 and again["wwid"] != result["wwid"] and (await b.read(2, 0)).data_in == bytes(BLOCK)
     assert ((await a.status(0)).epoch, await equal_tables(arrays)) == (before.epoch, reservations)
-    assert "tiebreak started" not in a.log + b.log and "PSUE" not in a.log + b.log
+    assert "tiebreak started" not in a.log + b.log and "-> suspended" not in a.log + b.log
 
     await register(a, 0, 7, 0)
     for name in ("db", "log"):
@@ -138,7 +138,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     assert "both" in await list_volumes(b)
 
     started = time.monotonic()
-    assert (await add(b, "huge", "10T", mode="active/active"))["state"] == "PAIR"
+    assert (await add(b, "huge", "10T", mode="active/active"))["state"] == "in sync"
     print(f"a thin pair of 10 TiB took {time.monotonic() - started:.1f} s")
 
     drop_in = DropInStore(a.state).read_all()["volume-db"]

@@ -76,7 +76,7 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
     await manage(a.state, "config reload")
     assert len(a.file("db")) == 16 * MIB, "the larger size of the hand-written file applies"
     assert (await grow(b, "db", None))["size_bytes"] == await capacity(a) == 16 * MIB
-    assert "tiebreak started" not in a.log + b.log and "PSUE" not in a.log + b.log
+    assert "tiebreak started" not in a.log + b.log and "-> suspended" not in a.log + b.log
 
     await b.kill()
     await manage(a.state, "volume add", name="local", size="1M")

@@ -130,7 +130,7 @@ async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays,
     stop.set()
     await writing
     assert a.file("later") == b.file("later") and a.file("later").endswith(b"l" * BLOCK)
-    assert "PSUE" not in a.log + b.log
+    assert "-> suspended" not in a.log + b.log
 
 
 async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfArrays) -> None:
@@ -181,5 +181,5 @@ async def test_group_stays_in_pair_when_one_volume_grows(tmp_path: Path) -> None
             assert "configuration reloaded" in await reload(array)
             assert (await arrays.a.write(1, 9, array.site.encode() * BLOCK)).status == 0
         await until_capacity(arrays, 8 << 20, lun=0)
-        assert arrays.equal(0) and arrays.equal(1) and "PSUE" not in arrays.a.log + arrays.b.log
+        assert arrays.equal(0) and arrays.equal(1) and "-> suspended" not in arrays.a.log + arrays.b.log
         assert len(arrays.b.file("log")) == 8 << 20 and len(arrays.b.file("data")) == 4 << 20

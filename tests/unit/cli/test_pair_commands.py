@@ -563,7 +563,7 @@ def test_help_of_a_cci_change_lists_its_exit_statuses(verb: str, capsys: pytest.
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["-a", "127.0.0.1:3260", "status"], "--array 127.0.0.1:3260: expected iscsi://"),
+        (["-a", "127.0.0.1:3260", "status"], "--array 127.0.0.1:3260: no such directory; expected iscsi://"),
         (["-a", "iscsi://127.0.0.1:x", "status"], "the port must be a number"),
         (["-a", "iscsi://127.0.0.1:1", "status"], "cannot connect to 127.0.0.1:1"),
         (["-a", "iscsi://127.0.0.1:1", "pair", "wait", "p", "PAIRED"], "STATE: invalid choice: 'PAIRED'"),
@@ -612,7 +612,7 @@ def test_user_errors_are_one_line(arguments: list[str], message: str, capsys: py
 )
 def test_usage_error_exits_242_if_the_exit_code_is_a_result(arguments: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments.split()) == 242
-    assert re.fullmatch(r"pairvol: .* \(see pairvol cci \w+ --help\)\n", capsys.readouterr().err)
+    assert re.fullmatch(r"pairvol: .* \(usage: .*; see pairvol cci \w+ --help\)\n", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize(
@@ -631,7 +631,7 @@ def test_negative_or_non_finite_duration_is_rejected(
     arguments: str, status: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(arguments.split()) == status
-    assert "is not a number of seconds, 0 or more (see pairvol " in capsys.readouterr().err
+    assert "is not a number of seconds, 0 or more (usage: pairvol " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("tag", "port"), [("", 1), (",t,0x2", 2), (",t,0x00fF", 255)])

@@ -187,7 +187,7 @@ WRONG = [
     ('size = "16MiB"', 'size = "/dev/sdb"',
      "f.toml: volumes[0].size: '/dev/sdb' is not a size; to name the backing store, use file=/dev/sdb"),
     ('size = "16MiB"', 'size = "0"', "f.toml: volumes[0].size: 0 is out of range (more than 0, at most 1024 PiB)"),
-    ('size = "16MiB"', 'size = "513"', "f.toml: volumes[0].size: 513 bytes are not a whole number of 512-byte blocks"),
+    ('size = "16MiB"', 'size = "513"', "f.toml: volumes[0].size: 513 bytes are not a whole number of 512-byte blocks; add a unit, or use 1024"),
     ('size = "1GiB"', "", "f.toml: volumes[2].size is missing; it is required unless file, rbd or nbd is set"),
     ("memory = true", 'memory = true\nfile = "scratch.img"',
      "f.toml: volumes[2].memory = true, but file = 'scratch.img'; set only one of them"),

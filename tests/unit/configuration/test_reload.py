@@ -149,7 +149,11 @@ def test_volume_grows_to_the_configured_or_file_size(config: VolumeConfig, file_
         ),
         (SIZELESS, MIB // 2, "volume a cannot shrink from 1048576 to 524288 bytes; restore the previous size"),
         (A, 2 * MIB, "volume a is configured with 1048576 bytes, but its file has 2097152; increase size"),
-        (SIZELESS, MIB + 100, "volume a: 1048676 bytes are not a whole number of 512-byte blocks"),
+        (
+            SIZELESS,
+            MIB + 100,
+            "volume a: 1048676 bytes are not a whole number of 512-byte blocks; add a unit, or use 1049088",
+        ),
     ],
 )
 def test_shrinking_or_inconsistent_size_is_rejected(config: VolumeConfig, file_bytes: int, what: str) -> None:

@@ -74,5 +74,5 @@ def test_reload_may_change_the_host_names() -> None:
 )
 def test_check_finds_a_missing_password(text: str, error: str, tmp_path: Path, capfd: pytest.CaptureFixture) -> None:
     (path := tmp_path / "a.toml").write_text(text)
-    assert main(["--config", str(path), "--check"]) == 2
+    assert main(["config", "check", "--config", str(path)]) == 2
     assert error in capfd.readouterr().err

@@ -103,7 +103,7 @@ def test_fault_is_parsed_and_round_trips(text: str, fields: dict[str, object]) -
         ("fail,on=0x85", "does not implement"),
         ("fail,host=node-*", "set one fault for each host"),
         ("fail,host=a+b", "set one fault for each host"),
-        ("fail,host=pairvol", "no fault matches pairvol"),
+        ("fail,host=admin", "no fault affects the administrator"),
         ("fail,lba=-1", "at least 0"),
         ("fail,times=0", "at least 1"),
         ("fail,blocks=2", "blocks requires lba"),
