@@ -162,8 +162,8 @@ def _parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSe
     ):
         if is_invalid:
             raise UserError(message)
-    if mode is not Mode.LOCAL and wanted.pairing_obstacle:
-        problem = f"volume {request.name} cannot be replicated: it {wanted.pairing_obstacle}"
+    if mode is not Mode.LOCAL and wanted.online_pairing_obstacle:
+        problem = f"volume {request.name} cannot be replicated: it {wanted.online_pairing_obstacle}"
         raise UserError(problem, fix="omit that option, or add it with --local")
     group = (
         "" if mode is Mode.LOCAL else check_name(request.name if request.group is None else request.group, "--group")
