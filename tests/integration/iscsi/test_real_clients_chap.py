@@ -29,7 +29,7 @@ RULES = (
     # The initiator names of libiscsi's Python binding and QEMU, and of the shim.
     f"initiator=iscsi:*,chap-user={USER},chap-secret-file=host.secret,"
     f"mutual-user={TARGET_USER},mutual-secret-file=array.secret",
-    f"initiator=*pairvol shim,chap-user={USER},chap-secret-file=host.secret",
+    f"initiator=*pairvol-shim,chap-user={USER},chap-secret-file=host.secret",
 )
 RequireTool = Callable[[str], str]
 Login = tuple[str, dict[str, str]]

@@ -123,4 +123,4 @@ def test_repeated_reserve_through_a_shim_adds_no_event(tmp_path: Path) -> None:
         for _ in range(3):
             host.execute(Reserve6())
         texts = [event.text for event in pair.a.array.history.local.events]
-    assert has_line(texts, "pair quorum: .*owner none -> ") and not has_line(texts, ".*pairvol shim.*: accepted")
+    assert has_line(texts, "pair quorum: .*owner none -> ") and not has_line(texts, ".*pairvol-shim.*: accepted")
