@@ -164,9 +164,8 @@ def test_init_that_crashes_at_any_write_is_completed_by_repeating_it(
 
 
 def test_container_starts_an_initialised_site_without_further_options(tmp_path: Path) -> None:
-    for name in ("pairvol", "pairvol serve"):
-        (tmp_path / name).write_text(f'#!/bin/sh\necho {name} "$@"\n')
-        (tmp_path / name).chmod(0o755)
+    (tmp_path / "pairvol").write_text('#!/bin/sh\necho pairvol "$@"\n')
+    (tmp_path / "pairvol").chmod(0o755)
 
     def started(*arguments: str) -> str:
         environment = {"PATH": f"{tmp_path}:{os.defpath}", "PAIRVOL_STATE_DIR": "."}
