@@ -106,7 +106,7 @@ def refusal(machine: Machine, command: str) -> str:
 
 
 def test_installation_has_manual_pages_and_completions_and_leaves_the_source_alone(machine: Machine) -> None:
-    assert "--systemd" in machine.run("man pairvol", user=USER)
+    assert "--systemd" in machine.run("man pairvol-init", user=USER)
     load = ". /usr/share/bash-completion/bash_completion; _completion_loader pairvol || true"
     assert "_shtab_pairvol" in machine.run(f"{load}; complete -p pairvol", user=USER)
     assert machine.run(f"find {SOURCE} -user root") == ""
