@@ -57,10 +57,7 @@ class VolumeView:
     @property
     def is_armed(self) -> bool:
         """True for an active/passive quorum disk that is split, which is its normal state."""
-        status = self.status
-        if status is None or status.is_stretched:
-            return False
-        return self.has(StatusFlag.QUORUM) and status.state is PairState.PSUS
+        return self.status is not None and self.status.is_armed
 
     @property
     def peer_service(self) -> Service:

@@ -244,13 +244,18 @@ class PairStatus:
         return f"-d {self.pair_name}" if self.is_name_shared else self.pair_name
 
     @property
+    def is_armed(self) -> bool:
+        """True for an active/passive quorum disk that is split, which is its normal state."""
+        return self.state is PairState.PSUS and StatusFlag.QUORUM in self.flags and not self.is_stretched
+
+    @property
     def state_name(self) -> str:
         """The state of replication as commands, the web UI and the documentation name it, outside ``pairvol cci``."""
         if self.host_service is HostService.OFFLINE:
             return "offline"
         if StatusFlag.SPLIT_BRAIN in self.flags:
             return "split brain"
-        if self.state is PairState.PSUS and StatusFlag.QUORUM in self.flags and not self.is_stretched:
+        if self.is_armed:
             return "armed"
         if self.state in (PairState.COPY, PairState.PAIR) and StatusFlag.LINK_UP not in self.flags:
             return "disconnected"

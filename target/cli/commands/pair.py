@@ -221,8 +221,7 @@ async def _resync(session: IscsiSession, units: list[PairUnit], args: argparse.N
     if args.wait and not args.dry_run:
         units = await follow_progress(session, units, args, is_copying_or_verifying)
         for status in (unit.status for unit in units):
-            is_armed = StatusFlag.QUORUM in status.flags and status.state is PairState.PSUS
-            if status.state is not PairState.PAIR and not is_armed:
+            if status.state is not PairState.PAIR and not status.is_armed:
                 return report.fail(
                     status.volume_name, NOT_REACHED, f"it is now {status.state_name}; see pairvol health"
                 )

@@ -201,3 +201,8 @@ def test_plain_resync_at_the_secondary_names_no_source_for_a_suspended_member() 
     split = replace(P_VOL, role=PairRole.S_VOL, state=PairState.PSUS)
     assert build_resync(make_group(split, split), None).options == PairOption.GOOD_P_VOL
     assert build_resync(make_group(split, replace(split, state=PairState.PSUE)), None).options == PairOption.NONE
+
+
+def test_split_quorum_disk_is_armed_only_if_it_is_active_passive() -> None:
+    split = replace(P_VOL, state=PairState.PSUS, flags=P_VOL.flags | StatusFlag.QUORUM, is_stretched=False)
+    assert split.is_armed and not replace(split, is_stretched=True).is_armed
