@@ -1,0 +1,232 @@
+"""A cookbook of situations that an initiator must handle. target/docs/pytest.md describes the API.
+
+The tests use the built-in initiator. To test your own, keep the lines that set up the array, and connect your initiator
+to ``array.url`` instead of calling ``device()``. A comment names the public bug report that a test recreates.
+"""
+
+import pytest
+
+from target.testing import (
+    ArrayFactory,
+    CommandTimeout,
+    Device,
+    IscsiArray,
+    LoginRefused,
+    LoginStatus,
+    Reply,
+    ScsiStatus,
+    SessionError,
+    SessionLost,
+    StretchedPair,
+    TaskFunction,
+    TaskFunctionResponse,
+)
+
+TEST_UNIT_READY = "00 00 00 00 00 00"
+SYNCHRONIZE_CACHE = "35 00 00000000 00 0000 00"
+BLOCK = b"x" * 512
+ZEROS = bytes(512)
+
+
+def read(disk: Device, lba: int = 0, blocks: int = 1) -> Reply:
+    return disk.send(f"28 00 {lba:08x} 00 {blocks:04x} 00", read=512 * blocks)
+
+
+def write(disk: Device, lba: int = 0, timeout: float | None = None) -> Reply:
+    return disk.send(f"2a 00 {lba:08x} 00 0001 00", write=BLOCK, timeout=timeout)
+
+
+# SCSI errors
+
+
+def test_bad_block_is_reported_with_its_lba(iscsi_array: IscsiArray) -> None:
+    iscsi_array.fail(on="read", lba=100)
+    reply = read(iscsi_array.device(), 96, blocks=8)
+    assert reply.sense == "3/11/00" and reply.sense.information == 100
+
+
+def test_disk_becomes_ready(iscsi_array: IscsiArray) -> None:
+    iscsi_array.fail(on="TEST UNIT READY", sense="2/04/01", times=3)
+    disk = iscsi_array.device()
+    assert [disk.send(TEST_UNIT_READY).sense for _ in range(4)] == ["2/04/01"] * 3 + [None]
+
+
+def test_recovered_error_is_a_success(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    iscsi_array.fail(on="write", sense="1/17/01")
+    assert write(disk).sense == "1/17/01"
+    assert read(disk).data == BLOCK
+
+
+def test_every_tenth_write_finds_the_queue_full(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    iscsi_array.fail(on="write", status="TASK SET FULL", every=10)
+    statuses = [write(disk).status for _ in range(30)]
+    assert statuses.count(ScsiStatus.TASK_SET_FULL) == 3
+
+
+def test_short_read_has_a_residual(iscsi_array: IscsiArray) -> None:
+    iscsi_array.fault("short=1024", on="read")
+    reply = read(iscsi_array.device(), blocks=8)
+    assert (reply.status, len(reply.data), reply.residual) == (ScsiStatus.GOOD, 1024, 3072)
+
+
+def test_wrong_data_has_good_status(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    write(disk)
+    iscsi_array.fault("corrupt", on="read")
+    reply = read(disk)
+    assert reply.is_good and reply.data != BLOCK
+
+
+def test_unit_attentions_report_power_on_and_growth(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device(clear_unit_attention=False)
+    iscsi_array.resize("128M")
+    assert [disk.send(TEST_UNIT_READY).sense for _ in range(3)] == ["6/29/00", "6/2A/09", None]
+
+
+# Timeouts and lost connections
+
+
+def test_write_with_a_lost_reply_is_aborted_but_stored(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    iscsi_array.fault("lose-reply", on="write")
+    with pytest.raises(CommandTimeout):
+        write(disk, timeout=0.1)
+    assert read(disk).data == BLOCK
+    assert [request.name for request in iscsi_array.requests] == ["LOGIN", "WRITE(10)", "ABORT TASK", "READ(10)"]
+
+
+def test_failed_lu_reset_needs_a_target_reset(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    iscsi_array.fail(on="LOGICAL UNIT RESET")
+    assert disk.task_management(TaskFunction.LOGICAL_UNIT_RESET) == TaskFunctionResponse.REJECTED
+    assert disk.task_management(TaskFunction.TARGET_WARM_RESET) == TaskFunctionResponse.COMPLETE
+
+
+def test_connection_is_reset_at_the_third_write(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    iscsi_array.fault("disconnect", on="write", after=2, times=1)
+    assert write(disk, 0).is_good and write(disk, 1).is_good
+    with pytest.raises(SessionLost):
+        write(disk, 2)
+    disk.reconnect()
+    assert read(disk, 0, blocks=3).data == BLOCK + BLOCK + ZEROS
+
+
+def test_data_with_a_bad_digest_is_not_used(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device(digests=True)
+    iscsi_array.fault("bad-digest=data", on="read")
+    with pytest.raises(SessionError, match="digest"):
+        read(disk)
+
+
+def test_only_flushed_writes_survive_a_power_cut(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    write(disk, 0)
+    disk.send(SYNCHRONIZE_CACHE)
+    assert iscsi_array.commands[-1].name == "SYNCHRONIZE CACHE(10)"
+    write(disk, 1)
+    iscsi_array.power_cut()
+    iscsi_array.restart()
+    assert read(iscsi_array.device(), 0, blocks=2).data == BLOCK + ZEROS
+
+
+# Logins and pings
+
+
+def test_login_with_chap_is_redirected(iscsi_array_factory: ArrayFactory) -> None:
+    # open-iscsi #117: a redirection after CHAP was logged as an authentication failure.
+    array = iscsi_array_factory(ports=2, chap=("user", "secret123456"))
+    array.port(1).redirect(array.port(2))
+    array.device()
+    logins = [(login.port, login.status) for login in array.requests]
+    assert logins == [(1, LoginStatus.TARGET_MOVED_TEMPORARILY), (2, LoginStatus.SUCCESS)]
+
+
+def test_slow_login_needs_a_longer_timeout(iscsi_array: IscsiArray) -> None:
+    # open-iscsi #248: a login at boot time gave up on a slow target.
+    iscsi_array.delay(0.5, on="login")
+    with pytest.raises(SessionLost, match="timed out"):
+        iscsi_array.device(timeout=0.1)
+    assert read(iscsi_array.device(timeout=10)).is_good
+
+
+def test_target_closes_the_connection_after_a_missed_ping(iscsi_array: IscsiArray) -> None:
+    # libiscsi #185: the maintainer could reproduce this only with a modified target.
+    disk = iscsi_array.device()
+    iscsi_array.fault("ignore", on="nop-reply")
+    assert not iscsi_array.ping(timeout=1)
+    disk.reconnect()
+    disk.close()
+    assert [request.name for request in iscsi_array.requests] == ["LOGIN", "NOP REPLY", "LOGIN", "LOGOUT"]
+
+
+def test_login_is_refused_until_the_target_has_resources(iscsi_array: IscsiArray) -> None:
+    iscsi_array.fail(on="login", status="OUT OF RESOURCES", times=1)
+    with pytest.raises(LoginRefused, match="out of resources"):
+        iscsi_array.device()
+    iscsi_array.device()
+
+
+def test_write_is_split_into_small_bursts(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(login={"MaxBurstLength": 4096, "ImmediateData": False, "InitialR2T": True})
+    disk, data = array.device(), bytes(range(256)) * 256
+    disk.send("2a 00 00000000 00 0080 00", write=data)
+    assert read(disk, blocks=128).data == data
+
+
+# Multipath and clusters
+
+
+def test_path_is_ready_but_fails_all_io(iscsi_array_factory: ArrayFactory) -> None:
+    # multipath-tools #54: the path passes its check, so multipathd reinstates it again and again.
+    array = iscsi_array_factory(ports=2)
+    broken, working = array.device(port=1), array.device(port=2)
+    array.fail(on="read+write", sense="4/44/00", port=1)
+    assert broken.send(TEST_UNIT_READY).is_good
+    assert not write(broken).is_good and write(working).is_good
+
+
+def test_path_is_in_an_alua_transition(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(ports=2)
+    disk = array.device(port=2)
+    array.port(2).alua = "transitioning"
+    assert [read(disk).sense for _ in range(2)] == ["6/2A/06", "2/04/0A"]
+    array.port(2).alua = "active/optimized"
+    assert [read(disk).sense for _ in range(2)] == ["6/2A/06", None]
+
+
+def test_delayed_reserve_loses_the_race(iscsi_array: IscsiArray) -> None:
+    a, b = iscsi_array.device(host="a"), iscsi_array.device(host="b")
+    key, register, reserve = b"12345678", "5f 00 00 0000 00000018 00", "5f 01 01 0000 00000018 00"
+    for disk in (a, b):
+        disk.send(register, write=bytes(8) + key + bytes(8))
+    with iscsi_array.hold(on="PERSISTENT RESERVE OUT", host="a") as held:
+        slow = a.submit(reserve, write=key + bytes(16))
+        held.wait()
+        assert b.send(reserve, write=key + bytes(16)).is_good
+    assert slow.result().status == ScsiStatus.RESERVATION_CONFLICT
+
+
+# Two sites
+
+
+def test_second_site_takes_over(stretched_pair: StretchedPair) -> None:
+    assert write(stretched_pair.a.device()).is_good
+    stretched_pair.a.kill()
+    survivor = stretched_pair.wait_for_failover()
+    assert read(survivor.device()).data == BLOCK
+
+
+def test_loser_of_a_link_cut_rejects_io(stretched_pair: StretchedPair) -> None:
+    stretched_pair.link.cut()
+    assert stretched_pair.wait_for_failover() is stretched_pair.a
+    sense = read(stretched_pair.b.device()).sense
+    assert sense is not None and sense.key == 2  # NOT READY
+
+
+def test_fault_affects_the_paths_to_one_site(stretched_pair: StretchedPair) -> None:
+    stretched_pair.b.fail(on="write")
+    assert write(stretched_pair.a.device()).is_good  # also replicated to b
+    assert write(stretched_pair.b.device()).sense == "3/0C/00"
