@@ -1,4 +1,4 @@
-"""The declarations of ``host add``, ``host remove`` and ``host list``."""
+"""The declarations of ``host add``, ``host set``, ``host remove`` and ``host list``."""
 
 from storage_model.formats import Message
 from storage_model.management.catalog import Account
@@ -111,5 +111,6 @@ class HostListResult(Message, frozen=True):
 
 
 HOST_ADD = CommandSpec("host add", HostAddRequest, HostAddResult, local_only=True)
+HOST_SET = CommandSpec("host set", HostAddRequest, HostAddResult, local_only=True)
 HOST_REMOVE = CommandSpec("host remove", HostRemoveRequest, HostRemoveResult)
 HOST_LIST = CommandSpec("host list", Request, HostListResult, is_read_only=True)

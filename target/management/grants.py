@@ -109,7 +109,7 @@ def _list_accounts(context: Context) -> Iterator[Grant]:
             is_generated = rule.chap is not None and _is_generated(context, rule.chap.secret, ADMIN_SECRET)
             yield Grant(GrantKind.ADMIN, rule.initiator, detail, "pairvol site rekey admin" if is_generated else "")
         elif config.state_dir is not None and rule.initiator in context.catalog.version.catalog.hosts:
-            rotate = f"pairvol host add {rule.initiator} --new-secret" if rule.chap else ""
+            rotate = f"pairvol host set {rule.initiator} --new-secret" if rule.chap else ""
             yield Grant(GrantKind.HOST, rule.initiator, detail, rotate, f"pairvol host remove {rule.initiator}")
         elif rule.initiator != NOBODY:
             yield Grant(GrantKind.HOST, rule.initiator, detail)

@@ -1,4 +1,4 @@
-"""The commands ``host add``, ``host remove`` and ``host list``. [IO]
+"""The commands ``host add``, ``host set``, ``host remove`` and ``host list``. [IO]
 
 They change the hosts of the catalog, also while the peer is not connected.
 """
@@ -18,6 +18,7 @@ from storage_model.management.hosts import (
     HOST_ADD,
     HOST_LIST,
     HOST_REMOVE,
+    HOST_SET,
     HostAddRequest,
     HostAddResult,
     HostListResult,
@@ -262,6 +263,12 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
     return HostAddResult(
         name, near, host.is_read_only, host.addresses, *accounts, tuple(paths), tuple(bystanders), change.absent_site
     )
+
+
+@handles(HOST_SET)
+async def set_host(context: Context, request: HostAddRequest) -> HostAddResult:
+    """Change or extend an existing host."""
+    return await add_host.function(context, replace(request, must_exist=True))
 
 
 @handles(HOST_REMOVE)

@@ -2,8 +2,7 @@
 
 import argparse
 import shlex
-from collections.abc import Iterator
-from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from initiator_shim.chap_arguments import load_account
@@ -13,9 +12,11 @@ from storage_model.management.hosts import (
     HOST_ADD,
     HOST_LIST,
     HOST_REMOVE,
+    HOST_SET,
     HostAddRequest,
     HostAddResult,
     HostListResult,
+    HostPaths,
     HostRemoveResult,
     ListedHost,
 )
@@ -49,6 +50,7 @@ is not given. --group adds the volumes that the group has now.
 To move a host from another target, give its existing account with --chap-user and --chap-secret-file.
 """
 _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
+_RESCAN = "iscsiadm -m session --rescan"
 _LIST_HEADER = ("HOST", "SITE", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
 
 
@@ -114,7 +116,7 @@ def _read_account(args: argparse.Namespace, kind: str) -> Account | None:
         raise UserError(f"the secret in {file} is not text", fix="write an [[access]] rule for this host") from None
 
 
-def _format_added(host: HostAddResult) -> str:
+def _format_settings(host: HostAddResult) -> list[str]:
     remarks = [f"near {host.near}"] if host.near else []
     remarks += ["read-only"] if host.read_only else []
     remarks += [f"from {address}" for address in host.addresses]
@@ -129,35 +131,64 @@ def _format_added(host: HostAddResult) -> str:
         f"{name} was logged in, so it keeps all volumes without CHAP; see pairvol host list" for name in host.kept_hosts
     ]
     if host.absent_site:
-        lines.append(f"warning: {host.absent_site} is not connected; repeat this command later for its login commands")
-    return "\n".join((*lines, *_format_setup(host)))
+        lines.append(f"warning: {host.absent_site} is not connected; run host add later for its login commands")
+    return lines
 
 
-def _format_setup(host: HostAddResult) -> Iterator[str]:
-    """Yield the steps for a Linux host. With its default settings, multipath makes maps only for listed WWIDs."""
-    yield from ("", "# On the host, add this to /etc/multipath.conf:", MULTIPATH_CONF)
-    yield from ("", "# Then set up multipath, as root. Without these commands, the host has no failover:")
-    wwids = dict.fromkeys(volume.wwid for site in host.sites for volume in site.volumes)
-    yield from (f"multipath -a {wwid}" for wwid in wwids)
-    yield from ("multipathd reconfigure", "", "# Then log in:", *_format_logins(host))
+def _format_added(host: HostAddResult) -> str:
+    """Return the settings, and the whole setup of a Linux host."""
+    lines = [*_format_settings(host), "", "# On the host, add this to /etc/multipath.conf:", MULTIPATH_CONF]
+    lines += ["", "# Then set up multipath, as root. Without these commands, the host has no failover:"]
+    lines += [*_format_wwids(host), "multipathd reconfigure", "", "# Then log in:"]
+    settings = {"node.startup": "automatic"} | (_list_chap_settings(host) if host.chap else {})
+    for site in host.sites:  # without discovery, which may require another account
+        node = _format_node(site)
+        lines += [f"{node} -p {shlex.quote(f'{portal.address},{portal.tag}')} -o new" for portal in site.portals]
+        lines += [*_format_updates(site, settings), f"{node} --login"]
     if any(site.logged_in for site in host.sites):
-        yield from ("", "# The host is already logged in. To find new volumes, rescan:", "iscsiadm -m session --rescan")
+        lines += ["", "# The host is already logged in. To find new volumes, rescan:", _RESCAN]
+    return "\n".join(lines)
 
 
-def _format_logins(host: HostAddResult) -> Iterator[str]:
-    """Yield the iscsiadm commands for every portal. They need no discovery, which may require another account."""
-    settings = {"node.startup": "automatic"}
+def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
+    """Return the settings, and only those commands for a Linux host that the options in ``args`` make necessary."""
+    lines = _format_settings(host)
+    if args.new_secret or args.host_chap_file or args.host_mutual_file or (args.chap, args.mutual) != (None, None):
+        settings = _list_chap_settings(host)
+        if args.mutual is False:
+            settings = {"node.session.auth.username_in": "", "node.session.auth.password_in": ""} | settings
+        lines += ["", "# On the host, change the account, as root:"]
+        lines += [line for site in host.sites for line in _format_updates(site, settings)]
+        if sites := [site for site in host.sites if site.logged_in]:
+            lines += ["", "# Then log in again, one site at a time. First unmount volumes that only that site serves:"]
+            lines += [f"{_format_node(site)} --{verb}" for site in sites for verb in ("logout", "login")]
+    if args.volumes or args.groups:
+        lines += ["", "# On the host, add the volumes to multipath, and then rescan, as root:"]
+        lines += [*_format_wwids(host), _RESCAN]
+    return "\n".join(lines)
+
+
+def _format_wwids(host: HostAddResult) -> list[str]:
+    """Return the commands that list the volumes. With its default settings, multipath makes maps for no others."""
+    wwids = dict.fromkeys(volume.wwid for site in host.sites for volume in site.volumes)
+    return [f"multipath -a {wwid}" for wwid in wwids]
+
+
+def _list_chap_settings(host: HostAddResult) -> dict[str, str]:
+    settings = {"node.session.auth.authmethod": "CHAP" if host.chap else "None"}
     for suffix, account in (("", host.chap), ("_in", host.mutual)):
         if account:
-            settings["node.session.auth.authmethod"] = "CHAP"
             settings[f"node.session.auth.username{suffix}"] = account.user
             settings[f"node.session.auth.password{suffix}"] = account.secret
-    for site in host.sites:
-        node = f"iscsiadm -m node -T {shlex.quote(site.target)}"
-        portals = [shlex.quote(f"{portal.address},{portal.tag}") for portal in site.portals]
-        yield from (f"{node} -p {portal} -o new" for portal in portals)
-        yield from (f"{node} -o update -n {key} -v {shlex.quote(value)}" for key, value in settings.items())
-        yield f"{node} --login"
+    return settings
+
+
+def _format_node(site: HostPaths) -> str:
+    return f"iscsiadm -m node -T {shlex.quote(site.target)}"
+
+
+def _format_updates(site: HostPaths, settings: dict[str, str]) -> list[str]:
+    return [f"{_format_node(site)} -o update -n {key} -v {shlex.quote(value)}" for key, value in settings.items()]
 
 
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
@@ -199,8 +230,6 @@ def _format_row(site: str, host: ListedHost) -> tuple[str, ...]:
     return host.name, site, host.near or "-", access, host.chap, str(host.sessions), volumes
 
 
-_HOST_SET = Call(HOST_ADD, _format_added, lambda args: replace(_build_add_request(args), must_exist=True))
-
 COMMANDS = [
     array_command(
         HOST_ADD,
@@ -216,7 +245,7 @@ COMMANDS = [
     choosing_command(
         "host set",
         "change the settings of a host, or give it more volumes",
-        lambda args: _HOST_SET,
+        lambda args: Call(HOST_SET, partial(_format_changed, args), _build_add_request),
         _add_add_arguments,
         has_own_chap_options=True,
         replaced_options=_VOLUME_ADVICE,

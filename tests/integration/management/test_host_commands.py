@@ -118,6 +118,25 @@ async def test_set_changes_a_host_at_both_sites_but_creates_none(sites: Sites) -
     assert await list_hosts(a, "near") == 2 * [{NODE: "array 30096"}]
 
 
+async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itself(sites: Sites) -> None:
+    async def list_commands(*options: str) -> list[str]:
+        status, output, error = await local_cli(sites.a.state, "host", "set", NODE, *options)
+        assert status == 0 and MULTIPATH_CONF not in output, error
+        return [re.sub(r" -m node -T \S+", "", line) for line in re.findall(r"(?m)^(?:iscsiadm|multipath).*", output)]
+
+    await manage(sites.a.state, "host add", name=NODE, volumes=["db"])
+    rotation = await list_commands("--new-secret")
+    host = await manage(sites.a.state, "host set", name=NODE)
+    update = "iscsiadm -o update -n node.session.auth."
+    settings = "authmethod -v CHAP", f"username -v {NODE}", f"password -v {host['chap']['secret']}"
+    assert rotation == 2 * [update + each for each in settings]
+    assert await list_commands("--near", "30096") == []
+    *wwids, rescan = await list_commands("--volume", "log")
+    assert f"multipath -a {host['sites'][0]['volumes'][0]['wwid']}" in wwids and rescan.endswith("--rescan")
+    assert await list_commands("--no-chap") == 2 * [update + "authmethod -v None"]
+    assert f"host set {NODE} (new_secret) by" in (await local_cli(sites.a.state, "events")).output
+
+
 async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_nothing(sites: Sites) -> None:
     a, b = sites.a, sites.b
     session = await b.connect(OTHER)
