@@ -1,5 +1,7 @@
 """The declarations of ``snapshot create``, ``list``, ``delete`` and ``restore``."""
 
+from msgspec import field
+
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
 
@@ -53,6 +55,8 @@ class RestoreResult(SnapshotResult, frozen=True):
     restored_bytes: int
     pairs: dict[str, str]
     wwids: dict[str, str]
+    old_wwids: dict[str, str] = field(default_factory=dict)
+    """The WWIDs before the command."""
 
 
 class SnapshotList(Message, frozen=True):

@@ -69,6 +69,7 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
     pairs, restored_bytes = array.restores.find_pairs(volumes), 0
     s_vols = [each for each in pairs.controls if each.replica.role is PairRole.S_VOL]
     notes: list[str] = []
+    old_wwids = _read_wwids(context, volumes)
     if request.abort:
         await context.present(_plan_abort(context, request, records, pairs))
         await report_while(context, array.restores.abort(records[0].number), lambda: "stopping the restore")
@@ -91,8 +92,14 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
         is_aborted=request.abort,
         restored_bytes=restored_bytes,
         pairs={each.replica.identity.name: each.replica.state.label for each in pairs.controls},
-        wwids={name: array.volumes.require(name).unit.identity.linux_wwid for name in volumes},
+        wwids=_read_wwids(context, volumes),
+        old_wwids=old_wwids,
     )
+
+
+def _read_wwids(context: Context, names: Sequence[str]) -> dict[str, str]:
+    volumes = context.array.volumes
+    return {name: volumes[name].unit.identity.linux_wwid for name in names if name in volumes}
 
 
 def _plan_abort(
@@ -241,7 +248,7 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, s_vols: Sequence
                     await site.run(_take_back, _SwapRequest(moved[0].replica.identity.name))
                 await _wait_for_resync(context, pairs)
         if moved[0].replica.role is PairRole.P_VOL:
-            notes.append(f"this site is now the primary; to change that, run pairvol pair swap {name} at {peer}")
+            notes.append(f"this site is now the primary; to change that, run pairvol pair swap {name} --to {peer}")
     return notes
 
 

@@ -2,6 +2,7 @@
 
 import argparse
 import time
+from collections.abc import Iterator
 
 from storage_model.management.exports import (
     SNAPSHOT_EXPORT,
@@ -88,7 +89,22 @@ def _format_restored(result: RestoreResult) -> str:
         lines = [f"the restore of {result.name} to {what} is aborted"]
     lines += [f"  volume {name}: WWID {wwid}" for name, wwid in result.wwids.items()]
     lines += [f"  replication of {name}: {state}" for name, state in result.pairs.items()]
-    return _add_notes(result, *lines)
+    return "\n".join((_add_notes(result, *lines), *_format_rescan(result)))
+
+
+def _format_rescan(result: RestoreResult) -> Iterator[str]:
+    """Yield the commands with which a Linux host replaces the devices whose WWIDs have changed."""
+    changed = {old: new for name, new in result.wwids.items() if (old := result.old_wwids.get(name, new)) != new}
+    if not changed:
+        return
+    yield from ("", "# On each host that still has the old devices, unmount them, and remove them as root:")
+    for old in changed:
+        yield f"multipath -f {old}"
+        paths = f"$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={old})"
+        yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
+    yield from ("", "# Then, on each host, add the new devices. Keep this order, or the host has no failover:")
+    yield from (f"multipath -a {new}" for new in changed.values())
+    yield "iscsiadm -m session --rescan"
 
 
 def _format_deleted(result: SnapshotResult) -> str:

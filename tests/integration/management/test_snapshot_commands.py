@@ -12,6 +12,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from scripts.harness.processes import ROOT
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
@@ -145,6 +146,19 @@ async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(
     await paris.start()
     await until_protected(sites)
     assert "rolled back" not in paris.log + berlin.log
+
+
+async def test_restore_prints_the_commands_for_hosts_only_if_the_wwids_change(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    old = (await berlin.manage("volume add", name="db", size="1MiB"))["wwid"]
+    await berlin.manage("snapshot create", name="db", snapshot="one")
+    kept = await berlin.cli("snapshot", "restore", "db", "one", "--force", "--keep-wwid")
+    assert kept.status == 0 and "multipath" not in kept.output
+    output = (await berlin.cli("snapshot", "restore", "db", "one", "--force")).output
+    (new,) = await list_wwids(berlin)
+    flush, delete, add, rescan = (line for line in output.partition("\n\n")[2].splitlines() if line[:1].isalpha())
+    assert (flush, add, rescan) == (f"multipath -f {old}", f"multipath -a {new}", "iscsiadm -m session --rescan")
+    assert delete.replace(old, "WWID") in (ROOT / "target/docs/snapshots.md").read_text()  # which a Linux guest runs
 
 
 async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never_served(sites: ManagedSites) -> None:
