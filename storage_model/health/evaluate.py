@@ -21,6 +21,7 @@ from storage_model.health.site_findings import (
 from storage_model.health.snapshot_findings import check_dropped_image, check_snapshots
 from storage_model.health.volume_view import VolumeView
 from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
 from storage_model.release import Release
@@ -139,6 +140,7 @@ def _summarize_volume(view: VolumeView) -> VolumeSummary:
         status.group_name,
         (volume.service, view.peer_service),
         _describe_state(view, status),
+        {PairRole.P_VOL: view.site, PairRole.S_VOL: view.peer}.get(status.role, ""),
     )
 
 

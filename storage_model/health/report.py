@@ -160,6 +160,10 @@ class VolumeSummary(Message, frozen=True):
     service: tuple[Service, ...]
     state: str
     """The state of replication, in words."""
+    primary: str = ""
+    """The site of the primary replica, according to this array."""
+    used_bytes: int | None = None
+    """The space that the volume occupies at this site. Only the report of the array has it."""
 
 
 class Health(Message, frozen=True):

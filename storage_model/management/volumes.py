@@ -55,6 +55,7 @@ class VolumeSummary(Message, frozen=True, kw_only=True):
     fence: str | None
     lun: int
     wwid: str
+    size_bytes: int = 0
 
 
 class VolumeAtSite(Message, frozen=True):

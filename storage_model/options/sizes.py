@@ -68,6 +68,9 @@ def format_bytes(number: float) -> str:
 
 
 def format_exact_size(size_bytes: int) -> str:
-    """Format a positive size in the largest unit that divides it, such as ``1536KiB``, for :func:`parse_size`."""
+    """Format a positive size in the largest unit that divides it, such as ``1536KiB``, for :func:`parse_size`.
+
+    Use it only for a size that the user must type or match. All other output uses :func:`format_bytes`.
+    """
     unit = max((unit for unit in _UNITS if unit and size_bytes % _UNITS[unit] == 0), key=_UNITS.__getitem__)
     return f"{size_bytes // _UNITS[unit]}{unit}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from storage_model.health.report import Health
@@ -50,6 +51,7 @@ def build_array_report(
         for lun, volume in volumes.items()
     }
     health = get_health(None if sees_all_sessions else visible.keys())
+    summaries = tuple(replace(each, used_bytes=get_used_bytes(each.name)) for each in health.volumes)
     return ArrayReport(
         config.iqn,
         config.serial,
@@ -78,7 +80,7 @@ def build_array_report(
         health.list_causes() if sees_all_luns else (),
         peer.link.is_up if peer is not None and sees_all_luns else None,
         peer.missing_pairs if peer is not None and sees_all_luns else (),
-        health,
+        replace(health, volumes=summaries),
     )
 
 

@@ -103,13 +103,16 @@ def _format_volumes(health: Health) -> list[str]:
     volumes = health.volumes
     has_pair_names = any(each.pair not in ("", each.name) for each in volumes)
     has_groups = any(each.group not in ("", each.pair) for each in volumes)
+    has_primaries = any(each.primary for each in volumes)
     columns = {
         "VOLUME": [each.name for each in volumes],
         "LUN": [str(each.lun) for each in volumes],
         "SIZE": [format_bytes(each.size_bytes) for each in volumes],
+        "USED": ["unknown" if each.used_bytes is None else format_bytes(each.used_bytes) for each in volumes],
         "MODE": [each.kind for each in volumes],
         "PAIR": [each.pair or "-" for each in volumes if has_pair_names],
         "GROUP": [each.group or "-" for each in volumes if has_groups],
+        "PRIMARY": [each.primary or "-" for each in volumes if has_primaries],
         "SERVED AT": [_describe_service(each, health.sites) for each in volumes],
         "STATE": [each.state for each in volumes],
     }

@@ -23,7 +23,7 @@ from storage_model.management.volumes import (
     VolumeRemoveResult,
     VolumeResult,
 )
-from storage_model.options.sizes import format_bytes, format_exact_size
+from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from target.cli.array_view import format_table
@@ -129,7 +129,8 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     rows = [("LUN", result.lun), ("WWID", result.wwid)]
     rows += [(site.site, url) for site in result.sites for url in site.urls]
     width = max(len(label) for label, _ in rows)
-    lines = [f"volume {result.name} {changed if result.is_changed else unchanged}: {result.size}, {kind}"]
+    outcome = changed if result.is_changed else unchanged
+    lines = [f"volume {result.name} {outcome}: {format_bytes(result.size_bytes)}, {kind}"]
     lines += [f"  {label:{width}}  {value}" for label, value in rows]
     if result.warning:
         lines.append(f"warning: {result.warning}")
@@ -178,7 +179,7 @@ def _format_list(result: VolumeListResult) -> str:
         (
             each.name,
             str(each.lun),
-            each.size,
+            format_bytes(each.size_bytes),
             _format_used(each),
             each.mode,
             each.group or "-",
@@ -196,7 +197,7 @@ def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _format_grown(result: VolumeGrowResult) -> str:
-    size, old_size = format_exact_size(result.size_bytes), format_exact_size(result.old_size_bytes)
+    size, old_size = format_bytes(result.size_bytes), format_bytes(result.old_size_bytes)
     change = f"has grown from {old_size} to {size}" if result.is_changed else f"already has {size}"
     later = f"; {result.absent_site} follows when it connects, and needs the space" if result.absent_site else ""
     return "\n".join(

@@ -16,7 +16,7 @@ from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntr
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeAtSite, VolumeResult
-from storage_model.options.sizes import format_exact_size
+from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from target.array.backends import measure_backend
@@ -273,7 +273,7 @@ async def plan_space(context: Context, request: _FillRequest) -> Plan:
 
 
 def _plan_store(site: InspectedSite, store: _NewStore, settings: VolumeSettings) -> Plan:
-    where, size = site.facts.name, f" of {format_exact_size(settings.size_bytes)}" if settings.size_bytes else ""
+    where, size = site.facts.name, f" of {format_bytes(settings.size_bytes)}" if settings.size_bytes else ""
     source = f"with the data in {store.path}" if store.has_data else f"in {store.path}"
     return Plan((f"add a volume{size} as LUN {settings.lun} at {where}, {source}",))
 

@@ -128,6 +128,7 @@ def summarize_volume(name: str, facts: VolumeFacts) -> VolumeSummary:
     return VolumeSummary(
         name=name,
         size=format_exact_size(settings.size_bytes),
+        size_bytes=settings.size_bytes,
         block=settings.block,
         physical=settings.physical,
         provisioning="thin" if settings.is_thin else "full",

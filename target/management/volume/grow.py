@@ -211,7 +211,7 @@ async def plan_growth(context: Context, request: _SizeRequest) -> Plan:
         _check_needs_no_repair(control)
     sizes = {name: each.size_bytes for name, each in array.volumes.items()}
     check_sizes(array.config, sizes | {volume.name: size_bytes})
-    plan = Plan((f"grow volume {volume.name} at {context.site} to {format_exact_size(size_bytes)}",))
+    plan = Plan((f"grow volume {volume.name} at {context.site} to {format_bytes(size_bytes)}",))
     if volume.path is None or not facts.is_extendable:
         return plan
     await volume.check_file_size(size_bytes)

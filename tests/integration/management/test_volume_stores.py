@@ -51,7 +51,8 @@ async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOf
     inquiry = await a.execute(0, INQUIRY, data_in_length=96)
     assert inquiry.data_in[1] & 0x80 and inquiry.data_in[8:36] == b"ACME    INSTALL         7   "
     assert (await a.read(0, 0)).data_in == DATA and (await a.write(0, 0, DATA)).status != 0
-    assert re.search(r"\nthick +3 +2MiB +2.0 MiB +local", (await local_cli(a.state, "volume", "list")).output)
+    assert re.search(r"\nthick +3 +2.0 MiB +2.0 MiB +local", (await local_cli(a.state, "volume", "list")).output)
+    assert re.search(r"\nthick +3 +2.0 MiB +2.0 MiB +local", (await local_cli(a.state, "status")).output)
     before = await list_usage(a)
     assert (before["cd"], before["scratch"], before["thick"]) == (MIB, 0, 2 * MIB)
     for lun in (1, 2):

@@ -71,8 +71,8 @@ def test_status_of_a_protected_pair_names_the_sites_and_the_witness() -> None:
         "berlin    connected",
         "witness   192.0.2.9:2379, usable from paris and berlin",
         "",
-        "VOLUME  LUN  SIZE       MODE           GROUP  SERVED AT      STATE",
-        "db      0    100.0 GiB  active/active  shop   paris, berlin  in sync, protected",
+        "VOLUME  LUN  SIZE       USED     MODE           GROUP  PRIMARY  SERVED AT      STATE",
+        "db      0    100.0 GiB  unknown  active/active  shop   paris    paris, berlin  in sync, protected",
         "",
         "HEALTHY: paris and berlin are connected; 1 volume",
     ]
