@@ -412,13 +412,13 @@ async def _send_takeover_step(
 async def start_verify(executor: CommandExecutor, units: Sequence[PairUnit], timeout: float, report: Reporter) -> int:
     """Start a verify of each pair that is not already being verified, and return the exit status.
 
-    In a group, no verify is started unless every such pair is a P-VOL in PAIR.
+    In a group, no verify is started unless every such pair is in PAIR. ``units`` must address the P-VOLs.
     """
     units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
     for unit in units if len(units) > 1 else ():
-        if unit.status.role is not PairRole.P_VOL or unit.status.state is not PairState.PAIR:
-            hint = refusal_hint("verify", Refusal.IS_S_VOL if unit.status.role is PairRole.S_VOL else None, unit.status)
-            text = f"it is not in sync, or this is not its primary site; no verify was started for the group{hint}"
+        if unit.status.state is not PairState.PAIR:
+            hint = refusal_hint("verify", None, unit.status)
+            text = f"it is not in sync; no verify was started for the group{hint}"
             return report.fail(unit.status.pair_name, EX_INVSTP, text)
     return await _send_to_each(executor, units, PairControlOut(PairOut.VERIFY), b"", timeout, report)
 

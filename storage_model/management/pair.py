@@ -1,8 +1,12 @@
-"""The declaration of ``pair usage``, from which the CLI plans the commands on pairs."""
+"""The management commands with which the CLI plans its commands on pairs, and runs them at the peer."""
 
-from storage_model.formats import Message
+from typing import Literal
+
+from storage_model.formats import Message, Uint32
 from storage_model.management.command import CommandSpec, Request
 from storage_model.pair.states import Side
+
+Action = Literal["split", "swap", "verify"]
 
 
 class UsageRequest(Request, frozen=True):
@@ -25,4 +29,31 @@ class PairUsage(Message, frozen=True):
     peer: dict[str, ReplicaUsage]
 
 
+class PeerStatusRequest(Request, frozen=True):
+    name: str
+
+
+class PeerStatusResult(Message, frozen=True):
+    """The data of REPORT PAIR STATUS."""
+
+    data: bytes
+
+
+class ForwardRequest(Request, frozen=True):
+    """A pair-control command for the peer's replica of the pair ``name``. None of these actions discards data."""
+
+    name: str
+    action: Action
+    expected_epoch: Uint32 = 0
+    group: bool = False
+
+
+class ForwardResult(Message, frozen=True):
+    """The peer's reason for refusing the command, as the sense key and the ASC/ASCQ, or None after a success."""
+
+    sense: tuple[int, int] | None = None
+
+
+PAIR_PEER_STATUS = CommandSpec("pair peer-status", PeerStatusRequest, PeerStatusResult, is_read_only=True)
+PAIR_FORWARD = CommandSpec("pair forward", ForwardRequest, ForwardResult)
 PAIR_USAGE = CommandSpec("pair usage", UsageRequest, PairUsage, is_read_only=True)

@@ -167,7 +167,7 @@ def print_plan(args: argparse.Namespace, plan: Plan, *, is_confirmed: bool = Tru
 async def call_array(
     session: IscsiSession, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
 ) -> ResultT:
-    """Run a read-only command in the array, and return its result. Raises UserError or SessionError."""
+    """Run a command in the array, without --force, and return its result. Raises UserError or SessionError."""
     reply = await run_command(session, ManagementRequest(spec.name, request.as_json()), timeout)
     return _decode_result(spec.result, reply)
 

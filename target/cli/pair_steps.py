@@ -17,11 +17,13 @@ from initiator_shim.pair_control.progress import CopyProgress
 from initiator_shim.pair_control.takeover import TakeoverResult, plan_takeover
 from storage_model.errors import UserError
 from storage_model.health.report import list_names
+from storage_model.management.pair import PairUsage
 from storage_model.management.plan import Plan
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import ImageState, PairStatus
 from target.cli.live_output import LiveOutput
+from target.cli.peer_pairs import PeerPairs
 from target.cli.selection import POLL_SECONDS, fetch_usage, refresh_status
 
 _PROGRESS_SECONDS = 1.0
@@ -37,7 +39,7 @@ async def plan_changes(
 
 
 async def follow_progress(
-    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, is_busy: Callable[[list[PairUnit]], bool]
+    session: CommandExecutor, units: list[PairUnit], args: argparse.Namespace, is_busy: Callable[[list[PairUnit]], bool]
 ) -> list[PairUnit]:
     """Show the progress of the pairs on standard error until they are no longer busy, and return their status."""
     progress, output, clock = CopyProgress(), LiveOutput(sys.stderr), asyncio.get_running_loop().time
@@ -76,9 +78,9 @@ def parse_owner(text: str | None) -> ITNexus | None:
 
 
 async def plan_takeovers(
-    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, *, is_forced: bool
+    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, *, is_forced: bool, is_at_peer: bool = False
 ) -> Plan:
-    """Return the effects of making this site the primary. Raises TakeoverImpossible.
+    """Return the effects of making this site, or the peer, the primary. Raises TakeoverImpossible.
 
     The plan includes the other pairs of a group that the array takes over or restores only as a whole.
     """
@@ -91,6 +93,8 @@ async def plan_takeovers(
             each for each in found if each.status.group_name in groups and each.status.pair_name not in names
         ]
     usage, plan = await fetch_usage(session, units, args), Plan()
+    if is_at_peer:
+        units, usage = await refresh_status(PeerPairs(session, units), units, args), PairUsage(usage.peer, usage.local)
     for status in (unit.status for unit in units):
         method = plan_takeover(status, force=is_forced).method
         plan += plan_promotion(method, status, usage, is_incomplete=args.incomplete)

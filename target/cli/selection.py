@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
@@ -118,7 +119,7 @@ async def find_volume(session: IscsiSession, name: str, args: argparse.Namespace
     return by_name[name]
 
 
-async def refresh_status(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
+async def refresh_status(session: CommandExecutor, units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
     refreshed = []
     for unit in units:
         status = await report_pair_status(session, unit.lun, args.timeout_seconds)

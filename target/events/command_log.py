@@ -17,7 +17,7 @@ from target.scsi.unit.logical_unit import LogicalUnit
 log = logging.getLogger("pairvol.management")
 
 _PUBLIC_ARGUMENTS = frozenset(
-    ("address", "addresses", "endpoints", "fence", "file", "group", "near", "site", "size", "snapshot", "volumes")
+    "action address addresses endpoints fence file group near site size snapshot volumes".split()
 )
 """The arguments that are logged besides ``name`` and flags. Any other argument may be a secret."""
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}

@@ -1,13 +1,32 @@
-"""The query ``pair usage``. Pairs are changed by pair-control CDBs, for which the array needs no confirmation. [IO]"""
+"""The queries about pairs, and the forwarding of a swap or a verification to the peer. [IO]
+
+Otherwise pairs are changed by pair-control CDBs, for which the array needs no confirmation.
+"""
 
 from contextlib import suppress
+from dataclasses import replace
 
 from storage_model.errors import UserError
-from storage_model.management.pair import PAIR_USAGE, PairUsage, ReplicaUsage, UsageRequest
-from storage_model.pair.states import Side
+from storage_model.management.pair import (
+    PAIR_FORWARD,
+    PAIR_PEER_STATUS,
+    PAIR_USAGE,
+    ForwardRequest,
+    ForwardResult,
+    PairUsage,
+    PeerStatusRequest,
+    PeerStatusResult,
+    ReplicaUsage,
+    UsageRequest,
+)
+from storage_model.management.plan import Plan
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairVerb, Side
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import HostService
-from target.management.context import Context, handles, step
+from target.management.context import Context, handles, is_link_trusted, require_second_site, require_trusted_link, step
+from target.replication.control.control import PairControl
 
 
 @handles(PAIR_USAGE)
@@ -30,3 +49,47 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
             sources = tuple(filter(control.replica.needs_new_wwid, (Side.P_VOL, Side.S_VOL)))
             usage[name] = ReplicaUsage(tuple(sorted(hosts)), control.replica.has_unsynced_data, sources)
     return usage
+
+
+@handles(PAIR_PEER_STATUS)
+async def report_peer_status(context: Context, request: PeerStatusRequest) -> PeerStatusResult:
+    """Return the status of the peer's replica."""
+    peer = context.peer
+    if not is_link_trusted(context.array):
+        raise UserError(f"the link to {peer.site} is not authenticated", fix=f"run this command at {peer.site}")
+    return await peer.run(read_status, request)
+
+
+@step("pair.status", is_read_only=True)
+async def read_status(context: Context, request: PeerStatusRequest) -> PeerStatusResult:
+    require_trusted_link(context.array)  # the status names the owner of a quorum disk
+    status, names = _find_control(context, request.name).status(), context.array.sites
+    return PeerStatusResult(replace(status, site=names.site, peer_site=names.peer_site).encode())
+
+
+@handles(PAIR_FORWARD)
+async def forward(context: Context, request: ForwardRequest) -> ForwardResult:
+    """Execute a pair-control command at the peer."""
+    async with context.both_sites() as peer:
+        await context.present(Plan((f"{request.action} {request.name} at {peer.site}",)))
+        return await peer.run(execute_forwarded, request)
+
+
+@step("pair.control")
+async def execute_forwarded(context: Context, request: ForwardRequest) -> ForwardResult:
+    control = _find_control(context, request.name)
+    try:
+        if request.action == "verify":
+            control.verify()
+        else:
+            verb = PairVerb.SPLIT if request.action == "split" else PairVerb.SWAP_RESYNC
+            await control.request(PairRequest(verb, control.serial, request.expected_epoch, group=request.group))
+    except PairRefused as refused:
+        return ForwardResult((refused.refusal.sense_key, refused.refusal.asc_ascq))
+    return ForwardResult()
+
+
+def _find_control(context: Context, name: str) -> PairControl:
+    if (control := require_second_site(context.array).controls.get(name)) is None:
+        raise UserError(f"volume {name} is offline, or not replicated", fix="see pairvol health")
+    return control

@@ -330,7 +330,7 @@ INVOCATIONS = [
     Invocation("swap", "pair swap db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
     Invocation("takeover", "pair takeover db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
     Invocation("throttle", "pair throttle db 10MiB", kinds=_ONE_KIND),
-    Invocation("verify", "volume verify db", kinds=PAIRED - {Kind.QUORUM}, sites=("berlin",)),
+    Invocation("verify", "volume verify db", kinds=PAIRED - {Kind.QUORUM}),
     Invocation("activate", "volume activate db", kinds=_ONE_KIND, needed_in=()),
     Invocation("fault", "fault db none", kinds=_ONE_KIND, needed_in=()),
     Invocation(

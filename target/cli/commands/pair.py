@@ -23,6 +23,7 @@ from initiator_shim.pair_control.operations import (
     select_changed,
     set_copy_rate,
     start_verify,
+    take_over,
     verify_outcome,
 )
 from initiator_shim.pair_control.progress import is_copying_or_verifying
@@ -47,7 +48,8 @@ from target.cli.pair_steps import (
     plan_takeovers,
     take_over_and_restore,
 )
-from target.cli.selection import add_json, add_name, fetch_health, fetch_problems, find_selected
+from target.cli.peer_pairs import PeerPairs
+from target.cli.selection import add_json, add_name, fetch_health, fetch_problems, find_selected, refresh_status
 
 _RESYNC_EPILOG = """\
 A split volume resyncs from its primary site. After a failure, the arrays resync by themselves if that loses no
@@ -56,8 +58,10 @@ acknowledged write. Otherwise pairvol health names the valid sources: choose one
 example:
   pairvol pair resync db --from berlin --force"""
 _SWAP_EPILOG = """\
-Run this at the site that is to become the primary. Both sites must be connected, and no data is lost. Hosts of an
-active/passive volume must then use this site."""
+Both sites must be connected, and no data is lost. Hosts of an active/passive volume must then use the new primary site.
+
+example:
+  pairvol pair swap db --to paris"""
 _TAKEOVER_EPILOG = """\
 Run this at the surviving site, once the other is certainly off. Writes that only the other site has are missing here.
 If it returns with such writes, it keeps them until you choose the data to keep with pairvol pair resync --from SITE.
@@ -66,7 +70,7 @@ _THROTTLE_EPILOG = """\
 The limit applies to this site while it is the primary. It lasts until the array exits, or reloads a different
 copy_rate from its configuration."""
 _VERIFY_EPILOG = """\
-Run this at the primary site, while the volume is in sync. The arrays exchange digests, not data. Regions that differ
+Run this at either site, while the volume is in sync. The arrays exchange digests, not data. Regions that differ
 are reported, and not repaired. The exit status is 1 if regions differ, or if the comparison was aborted."""
 _EMPTY_COPY_SECONDS = 0.9
 _SITE_ADVICE = dict.fromkeys(("--site", "--to", SURPLUS_WORD), "this command at the site that is to be the primary")
@@ -182,6 +186,14 @@ def _check_resync(args: argparse.Namespace) -> None:
         raise UserError("--incomplete requires --from SITE")
 
 
+def _is_this_site(status: PairStatus, option: str, site: str) -> bool:
+    """Return True if ``site`` names this array, and False if it names the peer. Raises UserError otherwise."""
+    if not site or site not in (status.site, status.serial, status.peer_site, status.peer_serial):
+        sites = f"{status.site or status.serial} or {status.peer_site or status.peer_serial}"
+        raise UserError(f"{option} {site}: no such site", fix=f"use {sites}")
+    return site in (status.site, status.serial)
+
+
 def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bool = False) -> PairControlOut:
     """Return the command that resyncs the pairs from the site ``source``, or from their primary. Raises UserError.
 
@@ -189,12 +201,9 @@ def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bo
     """
     command = PairControlOut(PairOut.RESYNC)
     first, *others = changed = [unit.status for unit in select_changed(units, command)]
-    is_here, is_primary = source in (first.site, first.serial), first.role is PairRole.P_VOL
+    is_here, is_primary = source is not None and _is_this_site(first, "--from", source), first.role is PairRole.P_VOL
     if source is None and (is_primary or any(status.state is not PairState.PSUS for status in changed)):
         return command
-    if source is not None and not (source and (is_here or source in (first.peer_site, first.peer_serial))):
-        sites = f"{first.site or first.serial} or {first.peer_site or first.peer_serial}"
-        raise UserError(f"--from {source}: no such site", fix=f"use {sites}")
     if any(status.role is not first.role for status in others):
         raise UserError(f"group {first.group_name} has primaries at both sites", fix="resync its volumes one by one")
     side = PairOption.GOOD_P_VOL if source is None or is_here is is_primary else PairOption.GOOD_S_VOL
@@ -230,6 +239,7 @@ async def _resync(session: IscsiSession, units: list[PairUnit], args: argparse.N
 
 def _add_swap_arguments(parser: argparse.ArgumentParser) -> None:
     _add_common_arguments(parser)
+    parser.add_argument("--to", metavar="SITE", help="the new primary site (default: this one)")
     parser.set_defaults(force=False, incomplete=False, owner=None)
 
 
@@ -239,30 +249,36 @@ def _add_takeover_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--incomplete", action="store_true", help=text)
     add_owner(parser)
     add_force(parser)
+    parser.set_defaults(to=None)
 
 
 async def _promote(
     session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter, *, needs_peer: bool
 ) -> int:
-    """Make this site the primary."""
+    """Make this site the primary, or the site that --to names."""
+    first = units[0].status
+    is_at_peer = args.to is not None and not _is_this_site(first, "--to", args.to)
     lost = next((unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags), None)
     if needs_peer and lost is not None:
-        fix = f"if it is lost, run pairvol pair takeover {args.name}"
+        fix = "see pairvol health" if is_at_peer else f"if it is lost, run pairvol pair takeover {args.name}"
         raise UserError(f"swap {args.name}: {lost.peer_name} is not connected", fix=fix)
     try:
-        plan = await plan_takeovers(session, units, args, is_forced=True)
+        plan = await plan_takeovers(session, units, args, is_forced=not is_at_peer, is_at_peer=is_at_peer)
     except TakeoverImpossible as error:
         return report.fail(args.name, USER_ERROR, str(error))
     if args.dry_run:
         return print_plan(args, plan, is_confirmed=args.force)
-    if needs_peer and not plan.actions:
-        report.note(
-            args.name, f"this is the primary site already; to change that, run this at {units[0].status.peer_name}"
-        )
+    if needs_peer and args.to is None and not plan.actions:
+        other = first.peer_site or first.peer_serial
+        report.note(args.name, f"this is the primary site already; to change that, add --to {other}")
     if not needs_peer and lost is None and plan.actions:
-        report.note(args.name, f"{units[0].status.peer_name} is connected, so this is a swap, which loses nothing")
+        report.note(args.name, f"{first.peer_name} is connected, so this is a swap, which loses nothing")
     plan.require_confirmation(is_forced=args.force)
-    results = await take_over_and_restore(session, units, args, report)
+    if is_at_peer:
+        peer = PeerPairs(session, units)
+        results = await take_over(peer, await refresh_status(peer, units, args), args.timeout_seconds, report)
+    else:
+        results = await take_over_and_restore(session, units, args, report)
     return OK if max(results.values()) <= TakeoverResult.PVOL_PSUE else USER_ERROR
 
 
@@ -313,7 +329,9 @@ async def _wait(session: IscsiSession, units: list[PairUnit], args: argparse.Nam
 
 def _add_verify_arguments(parser: argparse.ArgumentParser) -> None:
     _add_common_arguments(parser)
-    parser.add_argument("--no-wait", action="store_true", help="return at once; pairvol status -v shows the result")
+    parser.add_argument(
+        "--no-wait", action="store_true", help="return at once; status -v at the primary site shows the result"
+    )
 
 
 async def _verify(session: IscsiSession, args: argparse.Namespace) -> int:
@@ -321,9 +339,11 @@ async def _verify(session: IscsiSession, args: argparse.Namespace) -> int:
     if args.dry_run:
         actions = (f"compare the replicas of {unit.status.volume_name}, and record the differences" for unit in units)
         return print_plan(args, Plan(tuple(actions)))
-    if await start_verify(session, units, args.timeout_seconds, Reporter("verify", print_error)):
+    primaries = PeerPairs(session, (unit for unit in units if unit.status.role is PairRole.S_VOL))
+    units = await refresh_status(primaries, units, args)
+    if await start_verify(primaries, units, args.timeout_seconds, Reporter("verify", print_error)):
         return USER_ERROR
-    units = await follow_progress(session, units, args, lambda units: not args.no_wait and is_verifying(units))
+    units = await follow_progress(primaries, units, args, lambda units: not args.no_wait and is_verifying(units))
     outcomes = [] if args.no_wait else [verify_outcome(unit.status) for unit in units]
     if args.json:
         keys = "volume", "verify", "mismatches"
@@ -339,6 +359,7 @@ VERIFY = ClientCommand(
     _verify,
     _add_verify_arguments,
     epilog=_VERIFY_EPILOG,
+    sites=SiteRule.ANY,
     replaced_options={**_CCI_OPTIONS, "--wait": "no option, because waiting is the default"},
 )
 
@@ -368,12 +389,18 @@ COMMANDS = [
     ),
     ClientCommand(
         "pair swap",
-        "make this site the primary, as for maintenance of the other",
+        "change the primary site, as for maintenance",
         _on_selected(partial(_promote, needs_peer=True)),
         _add_swap_arguments,
         epilog=_SWAP_EPILOG,
-        sites=SiteRule.CHOSEN,
-        replaced_options={**_CCI_OPTIONS, **_SITE_ADVICE, "--force": "pairvol pair takeover"},
+        sites=SiteRule.ANY,
+        needs_chosen_site=lambda args: args.to is None,
+        replaced_options={
+            **_CCI_OPTIONS,
+            "--site": "--to SITE",
+            SURPLUS_WORD: "--to SITE",
+            "--force": "pairvol pair takeover",
+        },
     ),
     ClientCommand(
         "pair takeover",

@@ -129,15 +129,14 @@ async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> 
         await arrays.create(0)
         status, _, error = await cli(a, "volume", "verify", "g")
         assert status == 2 and error.startswith(
-            "pairvol: verify data1: it is not in sync, or this is not its primary site;"
-            " no verify was started for the group\n"
+            "pairvol: verify data1: it is not in sync; no verify was started for the group\n"
         )
         assert await cli(a, "volume", "verify", "data0") == (0, "data0: 4.0 MiB compared, equal\n", "")
         with (arrays.b.state / "data0.vol").open("r+b") as file:  # silent corruption, bypassing the array
             file.seek(1 << 20)
             file.write(b"rot")
-        status, output, _ = await cli(a, "volume", "verify", "data0")
-        assert (status, output.split("; to repair")[0]) == (
+        status, verified, _ = await cli(a, "volume", "verify", "data0")
+        assert (status, verified.split("; to repair")[0]) == (
             1, "data0: 4.0 MiB compared, 64.0 KiB in regions that differ",
         )  # fmt: skip
         _, output, _ = await cli(a, "cci", "pairdisplay", "data0", "--json")
@@ -146,8 +145,7 @@ async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> 
         assert pair["verify"] == {
             "state": "ended", "compared_bytes": 4 << 20, "differing_bytes": 64 << 10, "busy_bytes": 0,
         }  # fmt: skip
-        status, _, error = await cli(b, "volume", "verify", "data0")
-        assert (status, error) == (2, "pairvol: verify data0: the local volume is the secondary; run this at 30095\n")
+        assert (await cli(b, "volume", "verify", "data0"))[:2] == (status, verified)
         assert [(await cli(a, "pair", verb, "data0"))[0] for verb in ("split", "resync")] == [0, 0]
         await arrays.a.until(0, PairState.PAIR)
         assert arrays.equal()

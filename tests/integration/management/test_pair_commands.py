@@ -168,7 +168,7 @@ async def test_resync_after_a_split_brain_keeps_exactly_the_data_of_the_source(
 async def test_swap_moves_the_primary_without_loss_and_needs_the_peer(sites: Sites) -> None:
     assert await sites.write("berlin")
     status, _, error = await sites.change_nothing("berlin", "swap db")
-    assert status == 0 and "run this at paris" in error
+    assert status == 0 and "add --to paris" in error
     assert "would make paris the primary site of db" in await sites.plan("paris", "swap db")
     await sites.succeed("paris", "swap db")
     assert await sites.succeed("berlin", "wait db") == both("in sync", "paris")
@@ -181,11 +181,27 @@ async def test_swap_moves_the_primary_without_loss_and_needs_the_peer(sites: Sit
     )
 
 
+async def test_swap_and_verify_run_at_either_site(sites: Sites) -> None:
+    assert "--to rome: no such site; use berlin or paris" in await sites.refuse("berlin", "swap db --to rome")
+    assert "would make paris the primary site of db" in await sites.plan("berlin", "swap db --to paris")
+    assert await sites.succeed("berlin", "swap db --to paris") == both("in sync", "paris")
+    assert await sites.change_nothing("berlin", "swap db --to paris") == (0, both("in sync", "paris"), "")
+    assert await sites.write("paris") and not await sites.write("berlin")
+    await sites.succeed("paris", "swap db --single --to berlin")
+    await sites.succeed("paris", "wait db")
+    for site in SITES:  # each has one primary
+        status, output, error = await local_cli(sites.at(site).state, "volume", "verify", "db")
+        assert (status, output.count("compared, equal")) == (0, 2), error
+    await sites.cut()
+    assert "paris is not connected; see pairvol health" in await sites.refuse("berlin", "swap db --to paris")
+
+
 async def test_swap_does_not_discard_writes(sites: Sites) -> None:
     await sites.succeed("berlin", "split db --writable")
     assert await sites.write("berlin") and await sites.write("paris")
     for line in ("swap db", "takeover db", "takeover db --incomplete", "takeover db --incomplete --force"):
         assert "both replicas were written" in await sites.refuse("paris", line)
+    assert "both replicas were written" in await sites.refuse("berlin", "swap db --to paris")
 
 
 async def test_takeover_needs_force_only_without_the_peer(sites: Sites) -> None:
