@@ -91,7 +91,7 @@ class SiteLoss:
         stack.push_async_callback(self._close)
         listen = {site: ("127.0.0.1", free_port()) for site in Site}
         for site in Site:
-            example = (EXAMPLES / f"stretched-{site.lower()}.toml").read_text(encoding="utf-8")
+            example = (EXAMPLES / f"active-active-{site.lower()}.toml").read_text(encoding="utf-8")
             config = example.replace(_WITNESS_IN_EXAMPLES, witness.direct_url)
             ports, deadline = CopyPorts(listen[site], listen[site.other]), self._timing.start_up_deadline
             options = self._web_ui.array_options(site) if self._web_ui else ()

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from msgspec import field
 
@@ -45,11 +45,13 @@ class PairConfig(Table, frozen=True, kw_only=True):
     not fence hosts."""
     copy_rate: Annotated[int | None, COPY_RATE] = None
     """The size per second of this pair's copies, or `"unlimited"`. Default: the array's limit."""
-    is_stretched: Annotated[bool, ALWAYS_SHOWN, RecordedAs("stretched")] = field(name="stretched", default=False)
+    is_stretched: Annotated[bool, ALWAYS_SHOWN, RecordedAs("stretched")] = field(name="active_active", default=False)
     """Whether the pair is [active/active](active-active.md). It must be the same for all pairs of a group, and requires
     fence level `"never"`."""
     uses_read_lease: Annotated[bool, _READS, RecordedAs("reads")] = field(name="reads", default=False)
     """The [read mode](active-active.md#read-modes) of an active/active pair: `"confirmed"` or `"lease"`."""
+
+    renamed_keys: ClassVar = {"stretched": "active_active"}
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:
@@ -57,10 +59,10 @@ class PairConfig(Table, frozen=True, kw_only=True):
 
     def check(self) -> None:
         if self.uses_read_lease and not self.is_stretched:
-            raise UserError(f"{self.origin.label('reads')} = 'lease' requires stretched = true")
+            raise UserError(f"{self.origin.label('reads')} = 'lease' requires active_active = true")
         if self.is_stretched and self.fence is not FenceLevel.NEVER:
             fence = self.fence.name.lower()
-            raise UserError(f"{self.origin.label('stretched')} = true is not possible with fence = {fence!r}")
+            raise UserError(f"{self.origin.label('active_active')} = true is not possible with fence = {fence!r}")
 
 
 def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) -> None:
@@ -80,6 +82,8 @@ def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) ->
         members = groups[pair.group]
         members.append(pair)
         if pair.is_stretched is not members[0].is_stretched:
-            raise UserError(f"{pair.origin.label('stretched')} must be the same for all pairs of group {pair.group}")
+            raise UserError(
+                f"{pair.origin.label('active_active')} must be the same for all pairs of group {pair.group}"
+            )
         if len(members) > MAX_GROUP_PAIRS:
             raise UserError(f"{pair.origin.label('group')} = {pair.group!r} has more than {MAX_GROUP_PAIRS} pairs")

@@ -123,6 +123,8 @@ class Table(FrozenStruct, frozen=True, kw_only=True):
     origin: Annotated[Origin, NOT_A_KEY] = Origin("command line")
     removed_keys: ClassVar[Mapping[str, str]] = {}
     """The fix for each former key that the user must replace, and not just delete."""
+    renamed_keys: ClassVar[Mapping[str, str]] = {}
+    """The current name of each former key that is still accepted. If a table has both, the current one counts."""
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:
@@ -189,6 +191,9 @@ def read_table(table: type[_Table], values: Any, origin: Origin, position: int =
     for name, fix in table.removed_keys.items():
         if name in values:
             raise UserError(f"{origin.label(name)} is not a known key", fix=fix)
+    for former, name in table.renamed_keys.items():
+        if former in values:
+            values = {name: values[former]} | {key: value for key, value in values.items() if key != former}
     values = table.implicit_values(values, position) | values
     result = table(origin=origin, **read_keys(list_keys(table), values, origin))
     result.check()

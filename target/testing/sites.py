@@ -52,7 +52,7 @@ quorum = {quorum}
 [[pairs]]
 name = "{name}"
 volume = "{name}"
-stretched = {stretched}
+active_active = {stretched}
 """
 
 

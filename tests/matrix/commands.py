@@ -194,6 +194,10 @@ async def _serves_as_p_vol(installation: Installation, site: ManagedSite) -> boo
     return path is not None and path.is_active and await _has_pair("P-VOL")(installation, site)
 
 
+async def _has_primary_at_paris(installation: Installation, site: ManagedSite) -> bool:
+    return await _has_pair("S-VOL")(installation, site)
+
+
 def _resync(name: str, line: str, effect: Effect, *sites: str) -> Invocation:
     """Return an invocation that starts from a split pair."""
     return Invocation(
@@ -327,6 +331,14 @@ INVOCATIONS = [
     Invocation("split-writable", "pair split db --writable", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=_PASSIVE),
     _resync("resync", "pair resync db", _has_pair("COPY", "PAIR"), "berlin", "paris"),
     _resync("resync-from", "pair resync db --from berlin", _has_pair("COPY", "PAIR"), "berlin", "paris"),
+    Invocation(
+        "swap-to",
+        "pair swap db --to paris",
+        _has_primary_at_paris,
+        Scope.UNTIL_RECOVERY,
+        kinds=PAIRED,
+        sites=("berlin",),
+    ),
     Invocation("swap", "pair swap db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
     Invocation("takeover", "pair takeover db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
     Invocation("throttle", "pair throttle db 10MiB", kinds=_ONE_KIND),

@@ -109,6 +109,13 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
     assert lines and sorted(fragment for fragment in fragments if fragment not in source) == []
 
 
+def test_alerts_use_only_documented_metrics_and_existing_states() -> None:
+    rules = (ROOT / "target/management/web/alerts.yml").read_text()
+    text = (ROOT / "target/docs/metrics.md").read_text()
+    assert set(re.findall(r"pairvol_\w+", rules)) <= set(_CODE.findall(text))
+    assert set(re.findall(r'state="(.*?)"', rules)) <= {state.label for state in PairState} <= set(_CODE.findall(text))
+
+
 def test_health_page_lists_every_kind_of_finding() -> None:
     rows = page("target/docs/health.md").table("kind", "meaning")
     assert sorted(code for kinds, _ in rows for code in _CODE.findall(kinds)) == sorted(Kind)

@@ -27,10 +27,10 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Replication link from {{ $labels.instance }} to array {{ $labels.peer }} is down"
+          summary: "Replication link from {{ $labels.instance }} to {{ $labels.peer }} is down"
           description: "Depending on the fence level, writes are not replicated or are blocked. Run pairvol status."
       - alert: PairvolPairSuspended
-        expr: pairvol_pair_state{state="PSUE"} == 1
+        expr: pairvol_pair_state{state="suspended"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -49,20 +49,20 @@ groups:
           summary: "Pair {{ $labels.pair }} has damaged blocks: {{ $labels.kind }}"
           description: "pairvol status names the blocks and the repair."
       - alert: PairvolCopyStandsStill
-        expr: pairvol_pair_state{state="COPY"} == 1 and on (instance, pair) delta(pairvol_pair_differing_bytes[10m]) >= 0
+        expr: pairvol_pair_state{state="copying"} == 1 and on (instance, pair) delta(pairvol_pair_differing_bytes[10m]) >= 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Pair {{ $labels.pair }} has made no copy progress for ten minutes"
       - alert: PairvolPairUnprotected
-        expr: pairvol_pair_protected == 0 and on (instance, pair) pairvol_pair_stretched == 1
+        expr: pairvol_pair_protected == 0 and on (instance, pair) pairvol_pair_active_active == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "Active/active pair {{ $labels.pair }} would not survive the loss of a site"
           description: "Run pairvol status for the reason."
       - alert: PairvolWitnessUnusable
-        expr: pairvol_witness_usable == 0 and on (instance) pairvol_pair_stretched == 1
+        expr: pairvol_witness_usable == 0 and on (instance) pairvol_pair_active_active == 1
         for: 30s
         labels: {severity: critical}
         annotations:

@@ -29,7 +29,7 @@ _IO_COUNTERS = (
 )
 _BUCKETS = *map(str, LATENCY_BUCKETS_SECONDS), "+Inf"
 _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]], ...] = (
-    ("p_vol", "1 if this array has the primary replica.", lambda pair: pair["role"] == "P-VOL"),
+    ("primary", "1 if this array has the primary replica.", lambda pair: pair["role"] == "P-VOL"),
     (
         "differing_bytes",
         "Out-of-sync bytes that a resync has to copy; absent if unknown.",
@@ -42,7 +42,7 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]]
     ),
     ("epoch", "Epoch of the pair's latest committed state.", lambda pair: pair["epoch"]),
     ("witness", "1 if the witness is the pair's arbiter.", lambda pair: pair["arbiter"] == "witness"),
-    ("stretched", "1 if the pair is active/active.", lambda pair: pair["stretched"]),
+    ("active_active", "1 if the pair is active/active.", lambda pair: pair["stretched"]),
     ("protected", "1 if the pair would survive the loss of either array now.", lambda pair: pair["protected"]),
     (
         "standalone",
@@ -118,13 +118,14 @@ class _Collector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         array, link = self._status["array"], self._status["link"]
+        health = Health.from_json(self._status["health"])
         yield InfoMetricFamily(
             "pairvol_array",
             "Identity and version of the array.",
-            {key: array[key] for key in ("name", "serial", "version")},
+            {"name": array["name"], "site": health.sites[0].name, "version": array["version"]},
         )
         yield GaugeMetricFamily("pairvol_start_time_seconds", "Unix time at which the array started.", array["since"])
-        yield from _collect_health(Health.from_json(self._status["health"]))
+        yield from _collect_health(health)
         yield from self._collect_volumes(array["units"])
         yield from self._collect_commands(array["units"])
         sessions = GaugeMetricFamily("pairvol_sessions", "Logged-in iSCSI sessions.", labels=["portal_group"])
@@ -134,7 +135,7 @@ class _Collector(Collector):
         yield sessions
         if link is not None:
             up = GaugeMetricFamily("pairvol_link_up", "1 if the replication link is up.", labels=["peer"])
-            up.add_metric([link["peer"]], link["up"])
+            up.add_metric([health.sites[-1].name], link["up"])
             yield up
             yield from self._collect_pairs(self._status["pairs"])
             yield from self._collect_witness(self._status["witness"])
@@ -195,7 +196,7 @@ class _Collector(Collector):
         )
         for pair in pairs:
             for each in PairState:
-                state.add_metric([pair["pair"], each.name], pair["state"] == each.name)
+                state.add_metric([pair["pair"], each.label], pair["state"] == each.name)
             for kind in _PROBLEM_KINDS:
                 trouble.add_metric([pair["pair"], kind], bool(pair[kind]))
         yield from (state, trouble)

@@ -118,7 +118,7 @@ class Handshake:
             ("physical", physical, peer.physical or peer.block_length),
             ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.thin))),
             ("quorum", identity.is_quorum, peer.quorum),
-            ("stretched", identity.is_stretched, peer.stretched),
+            ("active_active", identity.is_stretched, peer.stretched),
             ("reads", *("lease" if each else "confirmed" for each in (identity.uses_leases, peer.leased))),
         ):
             if local != remote:

@@ -95,8 +95,11 @@ def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool:
         'duration_seconds_bucket{direction="read",le="5.0",lun="1",volume="data"} 4.0',
         f'written_bytes_total{{lun="1",volume="data"}} {265 * 512}',
         'claims_total{outcome="won",pair="quorum"} 1.0',
+        'pair_state{pair="data",state="in sync"} 1.0',
+        'pair_primary{pair="data"} 1.0',
     ):
         assert line in a, a
+    assert not re.search("(?i:[ps][-_]vol\\b|stretched|serial)|PSU[ES]|PAIR|SMPL|COPY", a)
     assert 'claims_total{outcome="withdrawn",pair="quorum"} 1.0' in b
     referenced = set(
         re.findall(r"pairvol_\w+", (WEB / "dashboard.json").read_text() + (WEB / "alerts.yml").read_text())
