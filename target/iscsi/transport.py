@@ -6,6 +6,7 @@ import os
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from functools import partial
+from itertools import count
 from time import monotonic, time
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -72,6 +73,7 @@ and the retry reports the actual error.
 MULTI_NEXUS_FUNCTIONS = (TaskFunction.CLEAR_TASK_SET, TaskFunction.LOGICAL_UNIT_RESET, *TARGET_RESETS)
 
 T = TypeVar("T")
+_login_numbers = count(1)
 
 
 class SessionPing:
@@ -252,6 +254,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.local_user: str | None = None  # the name of the user, on the admin socket
         self.login_time = 0.0
         """The time of login, in seconds since the Unix epoch."""
+        self._login_number = 0  # orders the logins of one I_T nexus, of which the latest wins
         self._timer: asyncio.TimerHandle | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
         self._is_pumping = False
@@ -744,10 +747,14 @@ class PortalConnection(asyncio.BufferedProtocol):
             else:
                 connection.reject_login(LoginStatus.SESSION_DOES_NOT_EXIST, f"no session with TSIH {event.tsih}")
             return
-        while event.nexus is not None and (older := sessions.get(key)) is not None:
-            older.end("session reinstated by a new login")
-            older.abort()
-            await older.closed.wait()
+        self._login_number = next(_login_numbers)
+        while event.nexus is not None and (other := sessions.get(key)) is not None:
+            if other._login_number > self._login_number:  # that login has overtaken this one while it was waiting
+                connection.end("session reinstated by a new login")
+                return
+            other.end("session reinstated by a new login")
+            other.abort()
+            await other.closed.wait()
         if connection.phase is not Phase.ESTABLISHING:
             return
         if refusal := self._portal.log_in(self, event.nexus, connection.chap_user):

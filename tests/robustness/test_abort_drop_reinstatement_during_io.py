@@ -275,6 +275,22 @@ async def test_only_one_of_many_concurrent_reinstatements_survives() -> None:
         await array.settled()
 
 
+async def test_waiting_login_does_not_end_the_session_of_a_later_login(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The later login arrives when the old session is gone, but before the earlier login has resumed."""
+    async with gated_array() as array:
+        old = await array.session()
+        closed = array.serving(old).closed
+        resume = closed.set
+        monkeypatch.setattr(closed, "set", lambda: None)
+        begin_login(earlier := await array.initiator())
+        await wait_until(lambda: array.serving(old) is None, what="the end of the old session")
+        later = await array.session()
+        resume()
+        assert await earlier.hung_up() == []
+        later.command(TEST_UNIT_READY)
+        assert (await later.expect(ScsiResponsePdu)).status == ScsiStatus.GOOD
+
+
 async def test_others_are_served_while_a_session_ends_slowly() -> None:
     async with gated_array() as array:
         initiator, other = await array.session(1), await array.session(2)
