@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from storage_model.pair.states import PairRole, Refusal
+from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_json import (
     advise_resync,
     describe_lost_record,
@@ -72,24 +72,13 @@ def resync_hint(status: PairStatus, name: str = "") -> str:
     """
     name = name or status.selector
     commands = {
-        side: format_resync_command(name, _argument_of(status, side), is_incomplete=is_incomplete)
+        side: format_resync_command(name, status.argument_of(side), is_incomplete=is_incomplete)
         for side, is_incomplete in advise_resync(status).items()
     }
     if len(commands) > 1:
-        return " or ".join(f"{each} (keep the data of {_site_of(status, side)})" for side, each in commands.items())
+        return " or ".join(f"{each} (keep the data of {status.site_of(side)})" for side, each in commands.items())
     ((side, command),) = commands.items()
-    return command if good_side(status) else f"{command}, because only {_site_of(status, side)} has complete data"
-
-
-def _site_of(status: PairStatus, side: str) -> str:
-    is_local = (side == "p") is (status.role is PairRole.P_VOL)
-    return status.sites.of(status.serial if is_local else status.peer_serial)
-
-
-def _argument_of(status: PairStatus, side: str) -> str:
-    """Return the word by which a command names the site of ``side``."""
-    is_local = (side == "p") is (status.role is PairRole.P_VOL)
-    return (status.site or status.serial) if is_local else (status.peer_site or status.peer_serial)
+    return command if good_side(status) else f"{command}, because only {status.site_of(side)} has complete data"
 
 
 def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: str = "") -> str:
@@ -111,7 +100,7 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
         peer = status.peer_site or status.peer_serial
         return hint.format(peer=peer, peer_name=status.peer_name, name=name, cci_name=cci_name)
-    valid = f"; only {_site_of(status, good)} is a valid source" if good else ""
+    valid = f"; only {status.site_of(good)} is a valid source" if good else ""
     link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
     return f"{valid}; run {resync_hint(status, name)}{link}"
 

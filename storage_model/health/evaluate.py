@@ -54,14 +54,12 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
 
 
 def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
+    if (link := local.link) is None:
+        return [VolumeView(local, volume) for volume in local.volumes]
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
-    pairs = dict(zip(pairs, mark_shared_names(pairs.values()), strict=True))
-    return [
-        VolumeView(local, volume)
-        if local.link is None
-        else VolumeView(local, volume, pairs.get(volume.pair), local.link, remote.get(volume.pair))
-        for volume in local.volumes
-    ]
+    named = [replace(status, site=local.site, peer_site=link.peer_site) for status in pairs.values()]
+    pairs = dict(zip(pairs, mark_shared_names(named), strict=True))
+    return [VolumeView(local, each, pairs.get(each.pair), link, remote.get(each.pair)) for each in local.volumes]
 
 
 def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:

@@ -104,17 +104,6 @@ def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.NOT_CREATED, text)
 
 
-def _site_of(view: VolumeView, side: str) -> str:
-    """Return the site that has the P-VOL (``p``) or the S-VOL (``s``)."""
-    assert view.status is not None
-    return view.site if (view.status.role is PairRole.P_VOL) == (side == "p") else view.peer
-
-
-def _argument_of(view: VolumeView, side: str) -> str:
-    """Return the word by which a command names the site of ``side``."""
-    return view.local.argument if _site_of(view, side) == view.site else view.link.peer_argument
-
-
 def _command_name(status: PairStatus) -> str:
     """Return the name by which to address the pair. The stretched pairs of a group fail over together."""
     return (status.is_stretched and status.group_name) or status.selector
@@ -129,11 +118,11 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> t
     condition = condition or ("" if view.has(StatusFlag.LINK_UP) else f"Once {view.peer} is connected")
     return tuple(
         Fix(
-            f"{condition}{', to' if condition else 'To'} keep the data of {_site_of(view, side)}",
-            format_resync_command(_command_name(status), _argument_of(view, side), is_incomplete=is_incomplete),
+            f"{condition}{', to' if condition else 'To'} keep the data of {status.site_of(side)}",
+            format_resync_command(_command_name(status), status.argument_of(side), is_incomplete=is_incomplete),
         )
         for side, is_incomplete in advise_resync(status).items()
-        if source in ("", _site_of(view, side))
+        if source in ("", status.site_of(side))
     )
 
 
@@ -156,7 +145,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
         detail += ", and a new WWID can make the hosts at both sites rescan"
     if status.is_stretched and view.has(StatusFlag.LINK_UP) and view.volume.service is Service.READ_WRITE:
         detail += (
-            f". Hosts at both sites now use the data of {_site_of(view, 'p')}, so choosing {_site_of(view, 's')} also"
+            f". Hosts at both sites now use the data of {status.site_of('p')}, so choosing {status.site_of('s')} also"
             " discards what they write now"
         )
     detail += " (see recovery.md#split-brain)"
@@ -197,12 +186,12 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     """Yield the most specific finding for a suspended pair whose replicas are undamaged."""
     since, is_connected = status.suspended_at or None, view.has(StatusFlag.LINK_UP)
     outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the replicas reconnect"
-    inconsistent = [_site_of(view, side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
+    inconsistent = [status.site_of(side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
     can_resync = is_connected and not list_stalled_sites(view)
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         if not view.is_armed:
-            loss = f" and discard all writes at {_site_of(view, 's')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
+            loss = f" and discard all writes at {status.site_of('s')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
             command = f"pairvol pair resync {_command_name(status)}{loss and ' --force'}"
             fix = Fix(f"To resume{loss}", command)
             yield view.report(Kind.SPLIT, "split: writes are not replicated", "", fix)
@@ -218,7 +207,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
         fixes = suggest_resync(view, _IF_SUSPENDED, current) if can_resync else ()
         yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
-        source = "" if view.has(StatusFlag.S_VOL_WRITABLE) else _site_of(view, "p")
+        source = "" if view.has(StatusFlag.S_VOL_WRITABLE) else status.site_of("p")
         fixes = suggest_resync(view, _IF_SUSPENDED, source) if can_resync else ()
         yield view.report(Kind.SUSPENDED, "replication is suspended", outlook, *fixes, since=since)
 

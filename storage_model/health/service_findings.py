@@ -78,9 +78,8 @@ def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) ->
 
 def _is_known_bad(view: VolumeView) -> bool:
     assert view.status is not None
-    own = "p" if view.status.role is PairRole.P_VOL else "s"
     has_image = view.status.image is not None and view.status.image.state is not ImageState.KEPT
-    return has_image or view.has(_STALE_FLAGS) or own in sides_needing_force(view.status)
+    return has_image or view.has(_STALE_FLAGS) or view.status.own_side in sides_needing_force(view.status)
 
 
 def _add_risk(view: VolumeView, cause: str) -> str:

@@ -4,7 +4,6 @@ from typing import Final
 
 from storage_model.pair.extents import Extents
 from storage_model.pair.protection import Protection
-from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_status import ImageStatus, PairStatus, StatusFlag, VerifyState
 from storage_model.site_names import SiteNames
 
@@ -152,7 +151,7 @@ def sides_needing_force(status: PairStatus) -> set[str]:
 
     A replica needs force if it is inconsistent, if its disk failed, or if it alone was rolled back.
     """
-    flags, own = status.flags, "p" if status.role is PairRole.P_VOL else "s"
+    flags, own = status.flags, status.own_side
     sides = {side for flag, side in INCONSISTENT_SIDES.items() if flag & flags}
     back = flags & (StatusFlag.ROLLED_BACK | StatusFlag.PEER_ROLLED_BACK)
     if flags & StatusFlag.DISK_FAILED or back == StatusFlag.ROLLED_BACK:

@@ -234,6 +234,19 @@ class PairStatus:
         return self.sites.of(self.peer_serial)
 
     @property
+    def own_side(self) -> str:
+        """The local replica: ``p`` (P-VOL) or ``s`` (S-VOL)."""
+        return "p" if self.role is PairRole.P_VOL else "s"
+
+    def site_of(self, side: str) -> str:
+        """Return the name of the site that has the P-VOL (``p``) or the S-VOL (``s``), or else ``array SERIAL``."""
+        return self.sites.of(self.serial) if side == self.own_side else self.peer_name
+
+    def argument_of(self, side: str) -> str:
+        """Return the site of ``side`` as a command line takes it."""
+        return (self.site or self.serial) if side == self.own_side else (self.peer_site or self.peer_serial)
+
+    @property
     def selector(self) -> str:
         """The arguments of ``pairvol pair`` that select this pair, and not a group that is named after it."""
         return f"{self.pair_name} --single" if self.is_name_shared else self.pair_name
