@@ -66,6 +66,14 @@ def probe_state_directory(path: Path) -> bool:
     return False
 
 
+def check_is_private(path: Path) -> None:
+    """Raise UserError if a user other than this one and root can modify the existing directory."""
+    try:
+        _check_owners(path, os.geteuid())
+    except OSError as error:
+        _raise_unusable(path, str(error.strerror))
+
+
 def _check_owners(path: Path, own_uid: int) -> None:
     """Raise UserError if other users can modify the directory: they could forge pair metadata and volume data."""
     _check_owner(path, path, os.lstat(path), own_uid)  # the owner of a symbolic link controls its target

@@ -27,6 +27,7 @@ from target.replication.link.tls import generate_witness_certificate
 from target.replication.witness.server import ServerCredentials, WitnessServer
 from target.runtime.signals import handle_signals
 from target.state.drop_in_store import DROP_IN_DIRECTORY, SECRETS_DIRECTORY
+from target.state.state_directory import check_is_private
 
 log = logging.getLogger("pairvol.witness")
 
@@ -101,6 +102,7 @@ class WitnessDirectory:
                 raise UserError(
                     f"a witness is already running on {self.path}", fix="to print its token, run pairvol witness token"
                 )
+            check_is_private(self.path)  # another user could replace the identity, or the result of a tiebreak
             identity = self._require()
             address = identity.settings.listen, identity.settings.port
             server = WitnessServer(self.path, address, self._load_credentials(identity))
@@ -185,6 +187,10 @@ async def serve_insecurely(path: Path, host: str, port: int) -> None:
     if not is_loopback(host):
         raise UserError(
             f"--insecure: any client of {host} could decide a tiebreak", fix="omit it, or use --address 127.0.0.1"
+        )
+    if SiteDirectory(path).read_secret(IDENTITY_FILE) is not None:
+        raise UserError(
+            f"--insecure: {path} belongs to a witness with a token", fix="omit it, or choose another --state-dir"
         )
     await _serve_until_signal(WitnessServer(path, (host, port)), lambda: None)
 

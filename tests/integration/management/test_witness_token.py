@@ -115,6 +115,8 @@ async def test_serve_names_the_fix_for_bad_input(witness: SecureWitnessProcess, 
     shutil.copytree(witness.state / "secrets", tmp_path / "damaged/secrets")
     identity = tmp_path / "damaged/secrets/identity.pem"
     identity.write_bytes(identity.read_bytes()[:-60])
+    (tmp_path / "public").mkdir()
+    (tmp_path / "public").chmod(0o777)
     for line, message in {
         new: "add --address IP",
         f"{new} --address 0.0.0.0": "the sites cannot connect to that",
@@ -129,13 +131,19 @@ async def test_serve_names_the_fix_for_bad_input(witness: SecureWitnessProcess, 
         f"witness serve {used}": "already running.*pairvol witness token",
         f"witness serve {used} --port {free_port()}": "stop it to change",
         f"witness serve {used} --address 127.0.0.2": "belongs to the witness at 127.0.0.1; to move it",
-        f"witness serve {used} --address 127.0.0.1 --insecure": "stop the other witness",
+        f"witness serve {used} --address 127.0.0.1 --insecure": "belongs to a witness with a token",
+        f"witness serve --state-dir {tmp_path}/public --address 127.0.0.1": "writable by other users: chmod go-w",
         f"witness serve --state-dir {tmp_path}/array --address 127.0.0.1": "belongs to an array",
         f"witness serve --state-dir {tmp_path}/damaged": "identity.pem is damaged; delete it",
         f"witness serve --state-dir {tmp_path}/2 --address 127.0.0.1 --port {witness.port}": "in use; .* --port",
     }.items():
         assert re.search(message, await refusal(line)), line
     assert not (tmp_path / "new").exists() and witness.token == token
+
+
+async def test_second_insecure_witness_on_a_directory_is_refused(tmp_path: Path) -> None:
+    async with WitnessProcess(tmp_path) as plain:
+        assert "stop the other witness" in await refusal(f"witness serve --state-dir {plain.state} --insecure")
 
 
 async def test_init_names_the_cause_if_it_cannot_use_the_witness(witness: SecureWitnessProcess, tmp_path: Path) -> None:
