@@ -112,6 +112,11 @@ def test_installation_has_manual_pages_and_completions_and_leaves_the_source_alo
     assert machine.run(f"find {SOURCE} -user root") == ""
 
 
+def test_user_with_an_unreadable_data_directory_can_run_the_installer(machine: Machine) -> None:
+    machine.run("mkdir -p ~/.local/share; mkdir -m 0 ~/.local/share/containers", user=USER)
+    assert "is removed from /home" in machine.run(f"{SOURCE}/scripts/install --uninstall", user=USER)
+
+
 async def test_init_starts_the_service_once_and_the_site_can_be_joined(
     machine: Machine, port: int, tmp_path: Path
 ) -> None:
@@ -313,6 +318,7 @@ async def test_upgrade_keeps_the_service_running_and_removal_keeps_the_data(mach
     add_volume(machine, "/srv/kept.img")
     await assert_data(port, write=True)
     machine.run(f"sed -i 's/^Description=.*/& 2/' {SOURCE}/target/cli/units/pairvol.service", user=USER)
+    machine.run("ln -sf /opt/removed/python3 /usr/local/lib/pairvol/bin/python3")  # an earlier PYTHON=
     assert "systemctl restart pairvol" in machine.run(f"sudo {SOURCE}/scripts/install", user=USER, is_online=True)
     await assert_data(port)
     machine.run(f"systemctl restart {ARRAY}; {init_command(port).partition(' --link-port')[0]}")
