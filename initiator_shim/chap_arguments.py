@@ -40,7 +40,7 @@ def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
     try:
         return ChapCredentials(*own, *(target or (None, None)))
     except UserError as error:
-        raise UserError(f"--mutual-secret: {error}") from None
+        raise UserError(f"--mutual-secret: {error}", fix="give the target a secret of its own") from None
 
 
 def load_account(flag: str, user: str | None, file: str | None, variable: str | None) -> tuple[str, Secret] | None:

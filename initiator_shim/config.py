@@ -53,7 +53,7 @@ def parse_address(text: str, flag: str, default_port: int | None = None) -> Addr
     try:
         return split_address(text, default_port, brackets=True)
     except ValueError as error:
-        raise UserError(f"{flag} {text}: {error}") from None
+        raise UserError(f"{flag} {text}: {error}", fix="give HOST:PORT, such as 192.0.2.1:3260") from None
 
 
 def parse_unit_url(text: str, flag: str) -> UnitUrl:

@@ -32,7 +32,9 @@ async def run_command(
     """
     data = request.encode()
     if len(data) > MAX_REQUEST_BYTES:
-        raise UserError(f"{request.command}: the arguments exceed {MAX_REQUEST_BYTES} bytes")
+        raise UserError(
+            f"{request.command}: the arguments exceed {MAX_REQUEST_BYTES} bytes", fix="give fewer or shorter arguments"
+        )
     _check(await executor.execute(MANAGEMENT_LUN, encode_submit(len(data)), data, 0, timeout))
     while True:
         try:

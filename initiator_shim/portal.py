@@ -13,7 +13,7 @@ from initiator_shim.initiator.transport import describe_os_error, parse_redirect
 from initiator_shim.relay.connection import RelayedConnection
 from initiator_shim.relay.relay import ArbitrationNeeded, LoginStarted, Redirected
 from initiator_shim.relay.splice import SplicePipe
-from storage_model.errors import PairvolError, UserError
+from storage_model.errors import PairvolError, UserError, fix_for_listening
 from storage_model.nexus import ITNexus
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
@@ -102,7 +102,7 @@ class ShimPortal:
         try:
             self._server = await listen(self._accept, address.host, address.port)
         except OSError as error:
-            raise UserError(f"--listen {address}: {describe_os_error(error)}") from None
+            raise UserError(f"--listen {address}: {describe_os_error(error)}", fix=fix_for_listening(error)) from None
         host, port = self._server.sockets[0].getsockname()[:2]
         return Address(host, port)
 

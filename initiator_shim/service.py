@@ -50,7 +50,9 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
             try:
                 await controls[target_name].start(must_connect=True)
             except SessionError as error:
-                raise UserError(f"--array {config.array}: {target_name}: {error}") from None
+                raise UserError(
+                    f"--array {config.array}: {target_name}: {error}", fix="see the log of the array"
+                ) from None
         address = await portal.listen(config.listen)
         cleanup.push_async_callback(portal.stop)
         if bus is not None:
@@ -77,7 +79,9 @@ async def _discover_targets(array: Address, initiator_name: str, chap: ChapCrede
     try:
         targets = await discover(array.host, array.port, initiator_name, chap=chap)
     except SessionError as error:
-        raise UserError(f"--array {array}: {error}") from None
+        raise UserError(
+            f"--array {array}: {error}", fix="check that the array is running, and that --array is its portal"
+        ) from None
     if not targets:
         raise UserError(f"--array {array}: discovery returned no targets: {access_rule_hint(initiator_name)}")
     return [target_name for target_name, _ in targets]

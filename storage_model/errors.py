@@ -6,6 +6,7 @@ Reject or a Login Response.
 """
 
 import difflib
+import errno
 from collections.abc import Iterable
 
 from storage_model.standards.scsi_sense_codes import format_sense
@@ -20,7 +21,8 @@ class PairvolError(Exception):
 class UserError(PairvolError):
     """An error in the configuration or in a command, which is reported as one line: ``problem; fix``.
 
-    ``problem`` names the option or key and the bad value. ``fix`` is an instruction, or "" if the problem implies it.
+    ``problem`` names the option or key and the bad value. ``fix`` is an instruction, or "" if the problem states the
+    valid input. The architecture rule ``errors_have_a_fix`` checks that.
     """
 
     def __init__(self, problem: str, *, fix: str = "") -> None:
@@ -31,7 +33,7 @@ class UserError(PairvolError):
     @staticmethod
     def of(error: Exception) -> "UserError":
         """Return ``error`` if it is a UserError, and otherwise one whose problem is its message."""
-        return error if isinstance(error, UserError) else UserError(str(error))
+        return error if isinstance(error, UserError) else UserError(str(error), fix="")
 
     def within(self, context: str) -> "UserError":
         """Return this error with ``context``, such as a file or a site, before its problem."""
@@ -88,6 +90,32 @@ class CheckCondition(PairvolError):
         self.progress = progress
 
 
+def fix_for_file(error: OSError) -> str:
+    """Return the fix for a failed operation on a file or a directory."""
+    match error.errno:
+        case errno.ENOENT | errno.ENOTDIR:
+            return "correct the path, or create what is missing"
+        case errno.EISDIR:
+            return "name a file, not a directory"
+        case errno.EACCES | errno.EPERM:
+            return "give this user access to it, or use sudo"
+        case errno.ENOSPC | errno.EDQUOT | errno.EFBIG:
+            return "free some space, or use a larger file system"
+        case errno.EROFS:
+            return "mount it read-write, or choose another path"
+    return "check the path, and look for disk errors with dmesg"
+
+
+def fix_for_listening(error: OSError) -> str:
+    """Return the fix for a failure to listen on an address."""
+    match error.errno:
+        case errno.EADDRINUSE:
+            return "choose another address or port"
+        case errno.EACCES:
+            return "choose a port above 1023, or use sudo"
+    return "give an address of this machine, as ip address shows it"
+
+
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return the suffix ``: did you mean X?`` with the closest match for ``word``, or "" if none is close."""
     by_lower_case = {each.lower(): each for each in known}
@@ -100,5 +128,5 @@ def suggest_name(word: str, known: Iterable[str]) -> str:
     names = sorted(known)
     listed = ", ".join(names[:_MAX_SUGGESTED_NAMES]) + (", ..." if len(names) > _MAX_SUGGESTED_NAMES else "")
     return did_you_mean(word, names) or (
-        f"; choose one of these: {listed}" if names else "; there are none to choose from"
+        f"; choose one of these: {listed}" if names else "; there are none yet, so add one first"
     )

@@ -37,7 +37,10 @@ def select_by_name(units: Sequence[PairUnit], name: str, *, is_single: bool = Fa
     chosen = group if all(unit in group for unit in pair) else pair
     if not (chosen := chosen or [unit for unit in units if unit.status.volume_name == name]):
         known = list_names(sorted(unit.status.volume_name for unit in units)) or "none"
-        raise UserError(f"no volume or group {name} (replicated volumes: {known}){_suggest_name(units, name)}")
+        raise UserError(
+            f"no volume or group {name} (replicated volumes: {known}){_suggest_name(units, name)}",
+            fix="give a name that pairvol status lists under VOLUME or GROUP",
+        )
     return chosen
 
 
@@ -50,7 +53,10 @@ def select_group(units: Sequence[PairUnit], group: str | None, pair: str | None)
         selection = " ".join(f"{kind} {name}" for kind, name in (("group", group), ("pair", pair)) if name is not None)
         known = ", ".join(sorted({f"{unit.status.group_name or '-'}/{unit.status.pair_name}" for unit in units}))
         guess = _suggest_name(units, pair or group or "")
-        raise UserError(f"no {selection} at this array (group/pair: {known or 'none'}){guess}")
+        raise UserError(
+            f"no {selection} at this array (group/pair: {known or 'none'}){guess}",
+            fix="pairvol cci pairdisplay lists the pairs",
+        )
     return chosen
 
 

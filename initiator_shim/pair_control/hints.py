@@ -36,6 +36,10 @@ _HINTS_BY_VERB = {
 }
 _DEFAULT_HINTS = {
     Refusal.NOT_PAIRED: "; create the pair with pairvol cci paircreate {cci_name}",
+    Refusal.IS_P_VOL: "; run this at {peer_name}",
+    Refusal.IS_S_VOL: "; run this at {peer_name}",
+    Refusal.ALREADY_PAIRED: "; to resume replication, run pairvol pair resync {name}",
+    Refusal.NOT_QUORUM: "; omit --owner",
     Refusal.COPYING: "; wait for the copy with pairvol pair wait {name}",
     Refusal.MIRRORING: "; suspend it with pairvol pair split {name}",
     Refusal.EPOCH_CHANGED: "; check pairvol status, then retry",
@@ -107,7 +111,11 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
 
 def general_hint(refusal: Refusal | None) -> str:
     """Return the hint for a refusal of a command that does not concern a pair, or ""."""
-    return "" if refusal is None else _DEFAULT_HINTS.get(refusal, "").format(name="NAME", cci_name="NAME")
+    return (
+        ""
+        if refusal is None
+        else _DEFAULT_HINTS.get(refusal, "").format(name="NAME", cci_name="NAME", peer_name="the peer")
+    )
 
 
 def _link_down_hint(status: PairStatus) -> str:

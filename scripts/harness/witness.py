@@ -10,8 +10,9 @@ from typing import Self
 from scripts.harness.processes import ChildProcess, free_port
 from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
+from storage_model.process.locations import WITNESS_IDENTITY_FILE
 from target.faults.proxy import LinkProxy
-from target.management.setup.witness_service import IDENTITY_FILE, WitnessDirectory
+from target.management.setup.witness_service import WitnessDirectory
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, StoreUnreachable
@@ -132,7 +133,7 @@ class SecureWitnessProcess(WitnessProcess):
 
     @property
     def credentials(self) -> Credentials:
-        tls = ssl.create_default_context(cafile=self.state / SECRETS_DIRECTORY / IDENTITY_FILE)
+        tls = ssl.create_default_context(cafile=self.state / SECRETS_DIRECTORY / WITNESS_IDENTITY_FILE)
         return Credentials(tls, USER, Secret(WitnessDirectory(self.state).read_token().password.encode()))
 
 

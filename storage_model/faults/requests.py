@@ -179,7 +179,10 @@ def select_requests(text: str) -> frozenset[RequestType]:
         code, action = (part and int(part, 16) for part in codes.groups())
         found = frozenset(each for key, each in COMMANDS.items() if key[0] == code and action in (None, key[1]))
         if not found:
-            raise UserError(f"on={text}: the array does not implement this command, and always rejects it")
+            raise UserError(
+                f"on={text}: the array does not implement this command, and always rejects it",
+                fix="choose another, such as on=read",
+            )
         return found
     index = _index_names()
     for name, requests in index.items():

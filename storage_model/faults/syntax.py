@@ -61,7 +61,7 @@ def parse_faults(text: str, where: str, lun: int | None = None) -> tuple[Fault, 
     stripped = enumerate((line.partition("#")[0].strip() for line in text.splitlines()), 1)
     lines = [(number, line) for number, line in stripped if line]
     if len(lines) > MAX_FAULTS:
-        raise UserError(f"{where}: {len(lines)} faults exceed the limit of {MAX_FAULTS}")
+        raise UserError(f"{where}: {len(lines)} faults exceed the limit of {MAX_FAULTS}", fix="remove some of them")
     return tuple(parse_fault(line, f"{where}:{number}", lun) for number, line in lines)
 
 
@@ -100,7 +100,7 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
     if name not in _EFFECT_USAGE:
         raise UserError(f"invalid fault kind {field!r}", fix=f"use {', '.join(_EFFECT_USAGE.values())}")
     if name != "fail" and (key := next((key for key in ("sense", "status") if key in options), None)):
-        raise UserError(f"{key} applies only to the fault kind fail, not to {name}")
+        raise UserError(f"{key} applies only to the fault kind fail, not to {name}", fix=f"omit {key}")
 
     def build(types: frozenset[RequestType]) -> Fault:
         return Fault(text, Effect.FAIL if name in ("full", "busy") else Effect(name), Match(types), Schedule())
@@ -173,7 +173,10 @@ def _parse_host(text: str) -> str:
             f"host={text} is not one iSCSI name or its end after a colon", fix="set one fault for each host"
         )
     if matches_host(text, ADMIN_INITIATOR_NAME):
-        raise UserError(f"host={text} would never fire, because no fault affects the administrator")
+        raise UserError(
+            f"host={text} would never fire, because no fault affects the administrator",
+            fix="give the initiator name of a host",
+        )
     return text
 
 
@@ -192,7 +195,9 @@ def _narrow(
     if selected.isdisjoint(possible):
         names = sorted({each.family for each in possible if not (each in _COMMANDS and possible >= _COMMANDS)})
         choices = ", ".join(["SCSI commands", *names] if possible >= _COMMANDS else names)
-        raise UserError(f"{setting} cannot be combined with on={name.strip()}; it applies to {choices}")
+        raise UserError(
+            f"{setting} cannot be combined with on={name.strip()}; it applies to {choices}", fix=f"omit {setting}"
+        )
     return selected & possible
 
 
@@ -216,7 +221,10 @@ def _parse_error(fault: Fault, options: Mapping[str, str]) -> Fault:
     kinds = {each.kind for each in fault.match.types}
     if "sense" in options:
         if kinds != {RequestKind.COMMAND}:
-            raise UserError(f"sense cannot be combined with on={options['on']}; only SCSI commands have sense data")
+            raise UserError(
+                f"sense cannot be combined with on={options['on']}; only SCSI commands have sense data",
+                fix="omit sense",
+            )
         fault = replace(fault, sense=parse_sense(options["sense"]))
     if "status" not in options:
         return fault
@@ -230,7 +238,8 @@ def _parse_error(fault: Fault, options: Mapping[str, str]) -> Fault:
         return fault
     if fault.sense is not None:
         raise UserError(
-            f"sense cannot be combined with status={options['status']}; only CHECK CONDITION has sense data"
+            f"sense cannot be combined with status={options['status']}; only CHECK CONDITION has sense data",
+            fix="omit one of them",
         )
     return replace(fault, status=status)
 

@@ -67,7 +67,8 @@ def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int
     if not minimum <= len(value) <= MAX_SECRET_BYTES:
         raise UserError(
             f"{where}: a {what} must have {minimum} to {MAX_SECRET_BYTES} bytes (at least {minimum * 8} bits),"
-            f" this one has {len(value)}"
+            f" this one has {len(value)}",
+            fix="openssl rand -hex 8 prints a suitable one",
         )
     return Secret(value)
 
@@ -85,7 +86,7 @@ def check_secret_file(
     ``permissions`` are the mode bits from stat. ``acl`` is the file's POSIX access ACL, or empty if it has none.
     """
     if not regular:
-        raise UserError(f"{where}: {path} is not a regular file")
+        raise UserError(f"{where}: {path} is not a regular file", fix="name a file that contains only the secret")
     if permissions & 0o007 or (permissions >> 3) & _group_class_permissions(acl, trusted_uids):
         raise UserError(f"{where}: {path} is accessible to other users", fix=f"chmod 600 {shlex.quote(path)}")
 

@@ -31,7 +31,9 @@ def parse_size(text: str, where: str) -> int:
     if fraction:
         size += _LARGEST_BLOCK_BYTES - size % _LARGEST_BLOCK_BYTES
     if not 0 < size <= MAX_SIZE_BYTES:
-        raise UserError(f"{where}: {text} is out of range (more than 0, at most 1024 PiB)")
+        raise UserError(
+            f"{where}: {text} is out of range (more than 0, at most 1024 PiB)", fix="give a size such as 512M"
+        )
     return size
 
 
@@ -49,8 +51,10 @@ def parse_copy_rate(text: str, where: str) -> int:
     """
     if text.strip() == "unlimited":
         return 0
-    if _SIZE.fullmatch(text.strip()) is None:
+    if _SIZE.fullmatch(text.strip()) is None or text.strip() == "0":
         fix = "give bytes (not bits) per second, such as 20M, or unlimited"
+        if bits := re.fullmatch(r"([0-9]{1,6})\s*([MG])(?:bps|[bB]its?(?:/s)?|b/s)", text.strip()):
+            fix += f"; {text} is about {max(1, round(int(bits[1]) * 1000 ** ' KMG'.index(bits[2]) / 8 / 2**20))}M"
         raise UserError(f"{where}: {text!r} is not a size", fix=fix)
     rate = parse_size(text, where)
     if rate < MINIMUM_COPY_RATE:

@@ -10,6 +10,7 @@ ADMIN_SOCKET = "admin.sock"
 SYSTEM_STATE_DIR = Path("/var/lib/pairvol")
 LOCK_FILE = "lock"
 """The file that an array locks, because NFS cannot lock directories. It names the configuration file, if any."""
+WITNESS_IDENTITY_FILE = "identity.pem"
 
 
 def default_state_dir() -> Path:
@@ -26,6 +27,10 @@ def default_witness_dir() -> Path:
     if os.environ.get("PAIRVOL_STATE_DIR"):
         return default_state_dir() / "witness"
     return default_state_dir().with_name("pairvol-witness")
+
+
+def is_witness_dir(path: Path) -> bool:
+    return os.path.exists(path / "secrets" / WITNESS_IDENTITY_FILE)
 
 
 @contextmanager

@@ -111,7 +111,7 @@ def _read_password(broker: Broker) -> Secret | None:
     try:
         secret.value.decode()
     except UnicodeDecodeError:
-        raise UserError(f"{source.location}: the password is not UTF-8") from None
+        raise UserError(f"{source.location}: the password is not UTF-8", fix="store it as UTF-8 text") from None
     return secret
 
 
@@ -126,5 +126,7 @@ def _make_tls_context(broker: Broker) -> ssl.SSLContext:
             context.load_cert_chain(broker.certificate_file, broker.private_key_file, lambda: "")
     except OSError as error:  # includes ssl.SSLError
         reason = getattr(error, "reason", None) or error.strerror or error
-        raise UserError(f"{broker.key_label(key)}: {getattr(broker, key)}: {reason}") from None
+        raise UserError(
+            f"{broker.key_label(key)}: {getattr(broker, key)}: {reason}", fix="name a readable file in PEM format"
+        ) from None
     return context

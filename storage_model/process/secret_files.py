@@ -6,7 +6,7 @@ Every error is a UserError that names the key and the file or variable, and neve
 import os
 import stat
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from storage_model.options.secret import (
     MAX_SECRET_BYTES,
     MIN_SECRET_BYTES,
@@ -26,7 +26,10 @@ def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = 
     elif (found := os.environb.get(os.fsencode(source.variable))) is not None:
         value = found
     else:
-        raise UserError(f"{source.key_label}: environment variable {source.variable} is not set")
+        raise UserError(
+            f"{source.key_label}: environment variable {source.variable} is not set",
+            fix=f"export {source.variable} with the secret as its value",
+        )
     return make_secret(value, source.location, what, minimum)
 
 
@@ -50,7 +53,7 @@ def read_secret_file(source: SecretSource, limit: int) -> bytes:
         finally:
             os.close(descriptor)
     except OSError as error:
-        raise UserError(f"{source.location}: {error.strerror}") from None
+        raise UserError(f"{source.location}: {error.strerror}", fix=fix_for_file(error)) from None
 
 
 def check_private_key(path: str, where: str) -> None:

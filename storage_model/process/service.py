@@ -19,7 +19,9 @@ def sd_notify(state: str) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as manager:
             manager.sendto(state.encode(), "\0" + address[1:] if address.startswith("@") else address)
     except OSError as error:
-        raise UserError(f"NOTIFY_SOCKET {address}: {error.strerror}") from None
+        raise UserError(
+            f"NOTIFY_SOCKET {address}: {error.strerror}", fix="unset NOTIFY_SOCKET unless systemd starts this process"
+        ) from None
 
 
 def configure_logging(level: str) -> None:

@@ -179,4 +179,4 @@ def print_checked(*lines: str) -> None:
         ):
             raise stream.error
     except OSError as error:
-        raise UserError(f"standard output: {error.strerror}") from None
+        raise UserError(f"standard output: {error.strerror}", fix="redirect it to a writable file") from None

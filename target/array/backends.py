@@ -79,7 +79,9 @@ async def open_backend(
     """
     urls = [each.remote_url for each in array.volumes if config.remote_url and each.ceph_conf == config.ceph_conf]
     if urls.count(config.remote_url) > 1:
-        raise UserError(f"{array.source}: {config.remote_url} is used twice")
+        raise UserError(
+            f"{array.source}: {config.remote_url} is used twice", fix="give each volume its own image or export"
+        )
     if config.rbd is not None:
         return await _open_image(config, array)
     if config.nbd is not None:

@@ -179,7 +179,7 @@ class Reloader:
             except Exception as error:  # a bug in the reload must not stop the array
                 log.debug("reload", exc_info=error)
                 failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
-                raise UserError(failure) from None
+                raise UserError(failure, fix="report this bug") from None
             reread = [
                 f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secrets.digests)
             ]
@@ -378,7 +378,8 @@ def _check_pairs_can_change(volumes: ServedVolumes, pairs: PairChanges, source: 
         if volumes[pair.volume].unit.reservation.is_in_use:
             raise UserError(
                 f"{source}: pair {pair.name} cannot change while hosts have reserved volume {pair.volume} or are"
-                " registered with it"
+                " registered with it",
+                fix="release the reservation and unregister the hosts first",
             )
     if stalled := [pair.volume for pair in pairs.removed if volumes[pair.volume].is_stalled]:
         raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled", fix="reload again when it has recovered")

@@ -335,7 +335,7 @@ async def _starting(name: ImageName) -> AsyncIterator[None]:
             f"{name}: no response from the OSDs within {_START_TIMEOUT_SECONDS:g} s", fix="check ceph status"
         ) from None
     except VolumeError as error:
-        raise UserError(str(error)) from None
+        raise UserError(str(error), fix="check the Ceph configuration file, and the image with rbd info") from None
 
 
 async def _open_image(name: ImageName, volume_id: str = "") -> RbdImage:

@@ -97,10 +97,11 @@ def _check_words(words: list[str]) -> None:
     if replacement := REPLACEMENTS.get(" ".join(words)):
         raise UserError(problem, fix=f"use pairvol {replacement}")
     elsewhere = [f"pairvol {each.name}" for each in load_commands() if each.name.split()[-1] == word]
-    if elsewhere and (not noun or len(elsewhere) == 1):
+    if elsewhere and (not noun or (len(elsewhere) == 1 and not did_you_mean(word, known))):
         raise UserError(problem, fix=f"use {' or '.join(elsewhere)}")
     choices = f"{' '.join(['pairvol', *noun])} has {', '.join(known)}"
-    raise UserError(f"{problem}{did_you_mean(word, known)} ({choices})")
+    guess = did_you_mean(word, known)
+    raise UserError(f"{problem}{guess} ({choices})", fix="" if guess else "use one of those")
 
 
 def argument_parser(commands: Sequence[Command] | None = None) -> argparse.ArgumentParser:

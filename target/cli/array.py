@@ -18,7 +18,7 @@ from initiator_shim.pair_control.exit_codes import OK, USER_ERROR
 from storage_model import checksum
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback
-from storage_model.process.locations import default_state_dir
+from storage_model.process.locations import default_state_dir, is_witness_dir
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.process.tcp import log_accept_failures
@@ -84,7 +84,9 @@ def build_configuration(
     The ``drop_ins`` override the parsed ``--config`` ``file``, and options override both. By default, both are read.
     """
     if options.config and options.volume:
-        raise UserError("--volume: volumes come from the file when --config is given")
+        raise UserError(
+            "--volume: volumes come from the file when --config is given", fix="omit one of the two options"
+        )
     document = _read_file(options) if file is None else deepcopy(file)
     return apply_options(_merge_files(options, document, drop_ins), vars(options))
 
@@ -105,6 +107,10 @@ def _merge_files(
             return config
         document["volumes"] = [write_table(volume) for volume in config.volumes]
     elif not (options.config or drop_ins):  # a blank array would report that it is healthy
+        if state_dir and is_witness_dir(Path(state_dir)):
+            raise UserError(
+                f"{state_dir} belongs to a witness", fix=f"start it with pairvol witness serve -a {state_dir}"
+            )
         raise UserError(
             f"nothing to serve: give --volume SIZE or --config FILE, or set up {state_dir} with pairvol init or"
             " pairvol join (see --help)"
@@ -147,7 +153,7 @@ def _config_from_options(options: argparse.Namespace, state_dir: str | None) -> 
     names: set[str] = set()
     for volume in volumes:
         if volume.name in names:
-            raise UserError(f"--volume: name={volume.name} is used twice")
+            raise UserError(f"--volume: name={volume.name} is used twice", fix="give each volume its own name")
         names.add(volume.name)
     return assign_default_files(ArrayConfig(state_dir=state_dir, volumes=volumes))
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import cast
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_listening
 from storage_model.options.address import Address
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS
@@ -58,7 +58,10 @@ async def check_start(config: ArrayConfig) -> None:
         EventBus(config.broker, config.serial)
     for path in config.trace:
         if path != "cdb" and not os.access(Path(path).parent, os.W_OK):
-            raise UserError(f"--trace {path}: its directory is missing or not writable")
+            raise UserError(
+                f"--trace {path}: its directory is missing or not writable",
+                fix="create the directory, or choose another path",
+            )
 
 
 def _check_peer_release(config: ArrayConfig, metadata: MetadataStore) -> None:
@@ -92,7 +95,10 @@ def _copy_metadata(state_dir: Path | None, serial: str) -> Iterator[MetadataStor
                 shutil.copyfile(original, copy)
             store = MetadataStore(copy, serial or "00000", given=bool(serial), copy_of=original)
         except sqlite3.Error as error:
-            raise UserError(f"{original}: cannot be used as the array's metadata: {error}") from None
+            raise UserError(
+                f"{original}: cannot be used as the array's metadata: {error}",
+                fix="restore the state directory from a backup, or choose another with --state-dir",
+            ) from None
         with closing(store):
             yield store
 
@@ -163,7 +169,9 @@ def _check_listeners(config: ArrayConfig, is_running: bool) -> None:
                 sockets.enter_context(_listen(address))
             except OSError as error:
                 if not (is_running and error.errno == errno.EADDRINUSE):
-                    raise UserError(f"{label} {address}: cannot listen: {error.strerror}") from None
+                    raise UserError(
+                        f"{label} {address}: cannot listen: {error.strerror}", fix=fix_for_listening(error)
+                    ) from None
 
 
 def _listen(address: Address) -> socket.socket:

@@ -3,6 +3,7 @@
 import argparse
 import math
 import os
+import re
 import secrets
 import shlex
 import sys
@@ -22,7 +23,7 @@ from initiator_shim.management_client import run_command
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.address import Address, format_address
 from storage_model.pair.states import Refusal
-from storage_model.process.locations import ADMIN_SOCKET, LOCK_FILE, SYSTEM_STATE_DIR, default_state_dir
+from storage_model.process.locations import ADMIN_SOCKET, LOCK_FILE, SYSTEM_STATE_DIR, default_state_dir, is_witness_dir
 from storage_model.protocol.management import FIND_ADMIN_SOCKET, ManagementRequest
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.volume import Buffer
@@ -48,7 +49,9 @@ def parse_seconds(text: str) -> float:
     except ValueError:
         seconds = math.nan
     if not (math.isfinite(seconds) and seconds >= 0):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds, 0 or more")
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a number of seconds, 0 or more; give one without a unit, such as 30"
+        )
     return seconds
 
 
@@ -177,6 +180,8 @@ async def open_session(
                 raise _not_running(endpoint.url) from None
             if session is None and args.array is None and endpoint.url == _DEFAULT_ARRAY_URL:
                 text += "; start pairvol serve, or select an array with -a STATE_DIR or -a iscsi://HOST"
+            elif session is None and isinstance(error, SessionLost | CommandTimeout) and endpoint is endpoints[-1]:
+                text += "; check that the array is running, and give the address and port of its iSCSI portal"
             if session is not None or endpoint is endpoints[-1] or not isinstance(error, SessionLost | CommandTimeout):
                 raise _ArrayFailed(text) from None
             sys.stderr.write(f"pairvol: {text}; trying the other site\n")
@@ -220,6 +225,14 @@ def _format_start(state_dir: str) -> str:
 
 
 def _not_running(state_dir: str) -> UserError:
+    if is_witness_dir(Path(state_dir)):
+        return UserError(
+            f"{state_dir} is the state directory of a witness",
+            fix="give -a that of a site; pairvol health there reports on the witness",
+        )
+    if not any(os.path.exists(Path(state_dir, name)) for name in (LOCK_FILE, "config.d")):
+        fix = f"give -a the state directory of a site, or start {_format_start(state_dir)} --volume SIZE"
+        return UserError(f"no array is running on {state_dir}", fix=fix)
     return UserError(f"no array is running on {state_dir}", fix=f"start {_format_start(state_dir)}")
 
 
@@ -232,7 +245,10 @@ def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
         raise UserError(f"{path}: permission denied", fix="use sudo, or run pairvol as the array's user") from None
     except OSError:
         if not os.path.isdir(state_dir):
-            problem = f"{flag} {state_dir}: no such directory"
-            raise UserError(problem, fix="expected iscsi://HOST:PORT[/TARGET] or a state directory") from None
+            problem = f"{flag} {state_dir}: {'not a' if os.path.exists(state_dir) else 'no such'} directory"
+            is_address = re.fullmatch(r"[0-9.]+|[^/]+:[0-9]+", state_dir)
+            example = f"iscsi://{state_dir}" if is_address else default_state_dir()
+            fix = f"expected iscsi://HOST:PORT[/TARGET] or a state directory, such as {flag} {example}"
+            raise UserError(problem, fix=fix) from None
         raise _not_running(state_dir) from None
     return UnitUrl(Address(path, 0), None, None)

@@ -6,7 +6,7 @@ import signal
 import sys
 
 from initiator_shim.pair_control.exit_codes import INTERRUPTED, USER_ERROR
-from storage_model.errors import PairvolError
+from storage_model.errors import PairvolError, fix_for_file
 from storage_model.volume import VolumeError
 from target.cli.arguments import UsageError, parse_arguments
 from target.cli.command import Command, print_error
@@ -28,7 +28,7 @@ def main(arguments: list[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
         return 128 + signal.SIGPIPE
     except (PairvolError, VolumeError, OSError) as error:
-        print_error(str(error))
+        print_error(f"{error}; {fix_for_file(error)}" if isinstance(error, OSError) and error.filename else str(error))
         return error.exit_status if isinstance(error, UsageError) else error_status
     except KeyboardInterrupt:
         return INTERRUPTED

@@ -1,6 +1,7 @@
 """An argument parser with one-line errors. [IO]"""
 
 import argparse
+import re
 from collections.abc import Iterable
 from typing import Any, NoReturn
 
@@ -8,6 +9,21 @@ from storage_model.errors import UserError, did_you_mean
 from target.cli.command import SURPLUS_WORD
 
 _MAX_LISTED_OPTIONS = 8
+_CONFIRMATIONS = ("-f", "-y", "--yes", "--confirm")
+_FORMAT_OPTIONS = ("-o", "--output", "--format", "--yaml", "--csv")
+_FIXES = {
+    ": not allowed with argument": "give only one of them",
+    ": invalid int value": "give a whole number",
+    ": invalid float value": "give a number without a unit",
+    ": ignored explicit argument": "give the option without a value",
+    "one of the arguments": "add one of them",
+}
+"""The fix for each of argparse's messages that contains the key."""
+
+
+def _summarize(action: argparse.Action) -> str:
+    """Return the first clause of an argument's help."""
+    return re.split(r"; | \(", action.help or "")[0]
 
 
 class OneLineParser(argparse.ArgumentParser):
@@ -20,14 +36,48 @@ class OneLineParser(argparse.ArgumentParser):
         """Parse all of ``args``. A subparser rejects an unknown argument itself, because it knows the valid options."""
         options, unknown = super().parse_known_args(args, namespace)
         if unknown:
-            flag = unknown[0].partition("=")[0] if unknown[0].startswith("-") else SURPLUS_WORD
-            replacement = (self.get_default("replaced_options") or {}).get(flag)
-            guess = f": use {replacement}" if replacement else did_you_mean(flag, self._option_string_actions)
-            self.error(f"unrecognized arguments: {' '.join(unknown)}{guess}")
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{self._advise_on_unknown(unknown[0])}")
         return options, []
 
+    def _advise_on_unknown(self, word: str) -> str:
+        """Return the suffix that says what to write instead of ``word``."""
+        flags = self._option_string_actions
+        flag = word.partition("=")[0] if word.startswith("-") else SURPLUS_WORD
+        if re.match(r"-[0-9]", word):
+            return ": give a positive value"
+        if f"--{word.lstrip('-')}" in flags:
+            return f": use --{word.lstrip('-')}"
+        if replacement := (self.get_default("replaced_options") or {}).get(flag):
+            return f": use {replacement}"
+        if flag in _CONFIRMATIONS and "--force" in flags:
+            return ": use --force"
+        if flag in _FORMAT_OPTIONS and "--json" in flags:
+            return ": use --json"
+        if flag == SURPLUS_WORD:
+            return ": omit that, or put its option before it"
+        if (name := flag.lstrip("-").upper()) in (each.metavar for each in self._get_positional_actions()):
+            return f": give {name} without {flag}"
+        if flag == "--site" and "--array" in flags:
+            return ": run the command at that site, or select its array with -a"
+        return did_you_mean(flag, flags) or ": omit that, because this command has no such option"
+
+    def _advise(self, message: str) -> str:
+        """Return the fix for one of argparse's own messages, from the help of the arguments that it names."""
+        by_name = {"/".join(each.option_strings) or each.metavar or each.dest: each for each in self._actions}
+
+        def describe(names: Iterable[str]) -> str:
+            actions = ((name, by_name[name]) for name in names if name in by_name)
+            return " and ".join(f"{name} ({_summarize(each)})" if each.help else name for name, each in actions)
+
+        if missing := re.fullmatch(r"the following arguments are required: (.*)", message):
+            return f"add {describe(missing[1].split(', '))}"
+        if valueless := re.fullmatch(r"argument (\S+): expected .*arguments?", message):
+            return f"give a value after {describe([valueless[1]])}"
+        return next((fix for text, fix in _FIXES.items() if text in message), "")
+
     def error(self, message: str) -> NoReturn:
-        raise UserError(f"{message} (usage: {self._format_synopsis()}; see {self.prog} --help)")
+        text = "; ".join(filter(None, (message, self._advise(message))))
+        raise UserError(f"{text} (usage: {self._format_synopsis()}; see {self.prog} --help)", fix="")
 
     def _format_synopsis(self) -> str:
         """Return the command with its positional and required arguments, and the names of its own options."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.chap import ChapCredentials
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError, suggest_name
 from storage_model.options.secret import Secret, SecretSource, make_secret
 from storage_model.process.secret_files import read_secret, read_secret_file
 
@@ -15,6 +15,7 @@ FROM_PROFILE = "the profile's arrays"
 """The default of --array if a profile applies."""
 _DEFAULT_NAME = "default"
 _MAX_PROFILE_BYTES = 64 << 10
+_EXAMPLE_FIX = "pairvol config profile prints a valid one on an array's machine"
 _KEYS = ("site", "url", "chap_user", "chap_secret", "chap_secret_file")
 
 
@@ -47,17 +48,19 @@ def load_profile(path: Path) -> list[Endpoint]:
             f"profile {path}: {error.strerror}", fix="pairvol config profile prints one on an array's machine"
         ) from None
     except (ValueError, RecursionError) as error:
-        raise UserError(f"profile {path}: not TOML: {error}") from None
+        raise UserError(f"profile {path}: not TOML: {error}", fix=_EXAMPLE_FIX) from None
     entries = document.pop("arrays", None)
     if not isinstance(entries, list) or not entries or not all(isinstance(entry, dict) for entry in entries):
-        raise UserError(f'profile {path}: needs an [[arrays]] section with url = "iscsi://HOST" for each array')
+        raise UserError(
+            f'profile {path}: needs an [[arrays]] section with url = "iscsi://HOST" for each array', fix=_EXAMPLE_FIX
+        )
     return [_parse_array(path, document | entry) for entry in entries]
 
 
 def _parse_array(path: Path, table: dict[str, Any]) -> Endpoint:
     for key, value in table.items():
         if key not in _KEYS:
-            raise UserError(f"profile {path}: {key} is not a known key{did_you_mean(key, _KEYS)}")
+            raise UserError(f"profile {path}: {key} is not a known key{suggest_name(key, _KEYS)}")
         if not isinstance(value, str):
             raise UserError(f"profile {path}: {key} must be text in quotes")
     url = table.get("url", "")

@@ -61,7 +61,10 @@ def selected_name(args: argparse.Namespace) -> str:
     if len(names) == 2 and args.name is None:
         return f"{args.group} -d {args.pair}"
     if len(names) != 1:
-        raise UserError(f"{args.verb}: select the pairs with either NAME, or -g GROUP and/or -d PAIR")
+        raise UserError(
+            f"{args.verb}: select the pairs with either NAME, or -g GROUP and/or -d PAIR",
+            fix="pairvol cci pairdisplay lists them",
+        )
     return str(names[0])
 
 

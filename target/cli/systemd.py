@@ -90,7 +90,12 @@ def _run(*command: str, stdin: str = "") -> str:
             command, input=stdin, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_SECONDS, umask=0o022
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise UserError(f"--systemd: {error}") from None
+        raise UserError(
+            f"--systemd: {error}", fix="use sudo on a machine that runs systemd, or omit --systemd"
+        ) from None
     if result.returncode:
-        raise UserError(f"--systemd: {' '.join(command)}: {' '.join(result.stderr.split())}")
+        raise UserError(
+            f"--systemd: {' '.join(command)}: {' '.join(result.stderr.split())}",
+            fix="see journalctl -xe, or omit --systemd",
+        )
     return result.stdout.strip()

@@ -59,6 +59,22 @@ REPLACEMENTS = {
     "volume create": "volume add",
     "volume delete": "volume remove",
     "volume resize": "volume grow",
+    "volume shrink": "volume add with the smaller size, and copy the data at a host, because a volume cannot shrink",
+    "volume rename": "volume add with the new name, and copy the data at a host, because a volume cannot be renamed",
+    "volume snapshot": "snapshot create",
+    "volume map": "host add IQN --volume NAME",
+    "volume unmap": "host remove IQN --volume NAME",
+    "snapshot rollback": "snapshot restore",
+    "snapshot revert": "snapshot restore",
+    "pair failback": "pair resync, and then pairvol pair swap at the site that is to be the primary",
+    "witness add": "witness set",
+    "config set": "volume set, host set or site set, or edit the file and run pairvol config reload",
+    "stop": "serve in a terminal and press Ctrl-C, or run systemctl stop pairvol",
+    **{
+        f"{noun} {verb}": f"{noun} list"
+        for noun in ("volume", "host", "snapshot", "site", "job")
+        for verb in ("show", "status", "info", "ls")
+    },
     "host create": "host add",
     "host delete": "host remove",
     "snapshot add": "snapshot create",

@@ -49,7 +49,9 @@ def _parse_networks(texts: list[object], where: str) -> tuple[Network, ...]:
 def _parse_luns(values: list[object], where: str) -> tuple[int, ...]:
     for value in values:
         if not re.fullmatch("[0-9]{1,5}", str(value)) or int(str(value)) > MAX_LUN:
-            raise UserError(f"{where}: {value!r} is not a LUN (0 to {MAX_LUN})")
+            raise UserError(
+                f"{where}: {value!r} is not a LUN (0 to {MAX_LUN})", fix="pairvol volume list shows the LUNs"
+            )
     return tuple(sorted({int(str(value)) for value in values}))
 
 

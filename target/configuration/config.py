@@ -174,7 +174,10 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
     def check(self) -> None:
         check_unique(self.volumes, "name", "lun", "ldev", "file")
         if not self.volumes and self.state_dir is None:
-            raise UserError(f"{self.source}: no [[volumes]]: an array without a state_dir serves at least one volume")
+            raise UserError(
+                f"{self.source}: no [[volumes]]: an array without a state_dir serves at least one volume",
+                fix="add a [[volumes]] section with a name and a size",
+            )
         check_pairs(self.pairs, self.volumes)
         check_luns(self.access, {volume.lun for volume in self.volumes})
         check_portal_groups(self.portal_groups, self.portals)
@@ -186,7 +189,10 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
                 raise UserError(f"{self.origin.label('serial')} is missing", fix=fix)
             self.remote_copy.check_peer_is_not(self.serial)
         elif self.pairs:
-            raise UserError(f"{self.source}: pairs need a [remote_copy] section with the address of the peer")
+            raise UserError(
+                f"{self.source}: pairs need a [remote_copy] section with the address of the peer",
+                fix="pairvol config example site-a prints one",
+            )
         highest = max((group.tag for group in self.portal_groups), default=0)
         if self.pairs and highest >= SECOND_ARRAY_PORT_OFFSET:
             raise UserError(
@@ -235,7 +241,9 @@ def parse_toml(text: str, source: str) -> Document:
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # RecursionError: deep nesting; ValueError: also a huge integer
-        raise UserError(f"{source}: not TOML: {error}") from None
+        raise UserError(
+            f"{source}: not TOML: {error}", fix="correct that line; pairvol config example site-a prints a valid file"
+        ) from None
 
 
 def parse_document(

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError, did_you_mean, fix_for_file
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
 from storage_model.process.secret_files import check_private_key, read_secret
@@ -97,13 +97,16 @@ def load_link_tls(link: RemoteCopyConfig, serial: str) -> LinkTls | None:
         try:
             Path(file).read_bytes()
         except OSError as error:
-            raise UserError(f"{link.origin.label(key)}: {file}: {error.strerror}") from None
+            raise UserError(f"{link.origin.label(key)}: {file}: {error.strerror}", fix=fix_for_file(error)) from None
     try:
         tls = LinkTls.from_files(config.certificate_file, config.private_key_file, config.ca_file)
     except (ssl.SSLError, ValueError) as error:
         files = f"{config.certificate_file}, {config.private_key_file}, {config.ca_file}"
         reason = getattr(error, "reason", None) or error
-        raise UserError(f"{link.origin.label(*config._fields)}: {files}: {reason}") from None
+        raise UserError(
+            f"{link.origin.label(*config._fields)}: {files}: {reason}",
+            fix="name files in PEM format, with the key that belongs to the certificate",
+        ) from None
     if not names_array(tls.certificate, serial):
         owner = "the peer" if names_array(tls.certificate, link.peer_serial) else "another subject"
         raise UserError(
@@ -157,7 +160,10 @@ def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
             context.load_cert_chain(config.certificate_file, config.private_key_file, password="")
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
-        raise UserError(f"{config.origin.label('ca_file', 'certificate_file', 'private_key_file')}: {reason}") from None
+        raise UserError(
+            f"{config.origin.label('ca_file', 'certificate_file', 'private_key_file')}: {reason}",
+            fix="name files in PEM format, with the key that belongs to the certificate",
+        ) from None
     return context
 
 

@@ -41,7 +41,8 @@ def merge_drop_ins(base: Document, drop_ins: Mapping[str, Document], state_dir: 
                     merged[section] = _merge_table({} if section == "witness" else merged.get(section, {}), value)
             except (AttributeError, KeyError, TypeError, ValueError):
                 raise UserError(
-                    f"{state_dir}/config.d/{name}.toml: {section} is malformed here or in the file that it extends"
+                    f"{state_dir}/config.d/{name}.toml: {section} is malformed here or in the file that it extends",
+                    fix="compare it with the output of pairvol config example site-a",
                 ) from None
     if rules and isinstance(base.get("access", []), list):
         merged["access"] = rules + base.get("access", [])

@@ -118,11 +118,14 @@ def _parse_settings(table: type[_Table], text: str, where: str) -> _Table:
             known = ", ".join(_describe_setting(*setting) for setting in settings.items())
             raise UserError(f"{where}: {name!r} is not one of {known}{did_you_mean(name, settings)}")
         if bool(value) == (key.kind is bool):
-            raise UserError(f"{where}: {name} {'takes no value' if value else f'needs a value ({name}=…)'}")
+            raise UserError(
+                f"{where}: {name} {'takes no value' if value else f'needs a value ({name}=…)'}",
+                fix=f"write {name}{'' if value else '=VALUE'}",
+            )
         if key.kind is list:
             values.setdefault(key.name, []).append(value)
         elif key.name in values:
-            raise UserError(f"{where}: {name} is given twice")
+            raise UserError(f"{where}: {name} is given twice", fix="omit one of them")
         else:
             values[key.name] = value or True
     return read_table(table, values, Origin(where, option_names={key.name: name for name, key in settings.items()}))
@@ -136,11 +139,11 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
     where = f"--volume {text}"
     values = _split_volume_option(text, where)
     if values.pop("thin", False) and "full" in values:
-        raise UserError(f"{where}: a volume is thin or full, not both")
+        raise UserError(f"{where}: a volume is thin or full, not both", fix="omit one of them")
     if values.pop("full", False):
         values["provisioning"] = "full"
     if "memory" in values and "file" in values:
-        raise UserError(f"{where}: a volume is in memory or in a file, not both")
+        raise UserError(f"{where}: a volume is in memory or in a file, not both", fix="omit one of them")
     if values.keys().isdisjoint(("size", "file", "rbd", "nbd")):
         raise UserError(
             f"{where}: the size is missing", fix="give it first (such as 1GiB), or name an existing file=PATH"
@@ -163,7 +166,7 @@ def _split_volume_option(text: str, where: str) -> Document:
             known = ", ".join(_describe_setting(*setting) for setting in settings.items())
             raise UserError(f"{where}: {item!r} is not one of {known}{'' if key else did_you_mean(name, settings)}")
         if key.name in values:
-            raise UserError(f"{where}: {name} is given twice")
+            raise UserError(f"{where}: {name} is given twice", fix="omit one of them")
         values[key.name] = value or True
     return values
 
@@ -184,7 +187,10 @@ def _override_portals(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayC
     tags = {group.tag for group in all_portal_groups(portals, groups.values())}
     for text in options["advertise"] or ():
         if (tag := _split_tag(text, "--advertise")[1]) not in tags:
-            raise UserError(f"--advertise {text}: there is no portal group {tag} (--portal HOST:PORT,{tag} creates it)")
+            raise UserError(
+                f"--advertise {text}: there is no portal group {tag} (--portal HOST:PORT,{tag} creates it)",
+                fix="add that option, or omit the tag",
+            )
     for tag, values in _read_by_tag(options["advertise"], "--advertise", "advertise").items():
         groups[tag] = replace(groups.get(tag, PortalGroupConfig(tag=tag)), **values)
     return replace(config, portals=portals, portal_groups=tuple(groups.values()))
@@ -203,5 +209,8 @@ def _read_by_tag(texts: Sequence[str] | None, option: str, key: str) -> dict[int
 def _split_tag(text: str, option: str) -> tuple[str, int]:
     address, comma, tag = text.partition(",")
     if comma and not (re.fullmatch("[0-9]{1,5}", tag) and 1 <= int(tag) <= 0xFFFF):
-        raise UserError(f"{option} {text}: {tag!r} is not a portal group tag (1 to 65535)")
+        raise UserError(
+            f"{option} {text}: {tag!r} is not a portal group tag (1 to 65535)",
+            fix="write HOST:PORT,TAG, such as 127.0.0.1:3261,2",
+        )
     return address, int(tag) if comma else DEFAULT_GROUP_TAG

@@ -158,11 +158,13 @@ def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
             if sizes[volume] > MAX_PAIRED_BYTES:
                 raise UserError(
                     f"{config.source}: volume {volume} has {sizes[volume]} bytes; the limit for a paired volume is"
-                    f" {MAX_PAIRED_BYTES}"
+                    f" {MAX_PAIRED_BYTES}",
+                    fix="give a smaller size",
                 )
         size = sum(sizes[volume] for volume in volumes)
         if size > MAX_PAIRED_BYTES:
             raise UserError(
                 f"{config.source}: the volumes of group {group} have {size} bytes together; the limit is"
-                f" {MAX_PAIRED_BYTES}"
+                f" {MAX_PAIRED_BYTES}",
+                fix="use smaller volumes, or several groups",
             )

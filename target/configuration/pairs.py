@@ -62,7 +62,9 @@ class PairConfig(Table, frozen=True, kw_only=True):
             raise UserError(f"{self.origin.label('reads')} = 'lease' requires active_active = true")
         if self.is_stretched and self.fence is not FenceLevel.NEVER:
             fence = self.fence.name.lower()
-            raise UserError(f"{self.origin.label('active_active')} = true is not possible with fence = {fence!r}")
+            raise UserError(
+                f"{self.origin.label('active_active')} = true is not possible with fence = {fence!r}", fix="omit fence"
+            )
 
 
 def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) -> None:
@@ -73,9 +75,9 @@ def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) ->
     for pair in pairs:
         where = f"{pair.origin.label('volume')} = {pair.volume!r}"
         if pair.volume not in by_name:
-            raise UserError(f"{where} is not one of the volumes")
+            raise UserError(f"{where} is not one of the volumes", fix="give the name of one of the [[volumes]]")
         if pair.volume in paired:
-            raise UserError(f"{where} is in two pairs")
+            raise UserError(f"{where} is in two pairs", fix="remove one of them")
         paired.add(pair.volume)
         if obstacle := by_name[pair.volume].pairing_obstacle:
             raise UserError(f"{where} {obstacle}", fix="remove that setting from the volume, or remove the pair")
@@ -86,4 +88,7 @@ def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) ->
                 f"{pair.origin.label('active_active')} must be the same for all pairs of group {pair.group}"
             )
         if len(members) > MAX_GROUP_PAIRS:
-            raise UserError(f"{pair.origin.label('group')} = {pair.group!r} has more than {MAX_GROUP_PAIRS} pairs")
+            raise UserError(
+                f"{pair.origin.label('group')} = {pair.group!r} has more than {MAX_GROUP_PAIRS} pairs",
+                fix="move some of them to another group",
+            )

@@ -87,9 +87,15 @@ def check_portal_groups(groups: Sequence[PortalGroupConfig], portals: Sequence[A
         for address in group.portals:
             if address in tag_by_address:
                 where = group.origin.label("portals")
-                raise UserError(f"{where}: {str(address)!r} belongs to portal group {tag_by_address[address]} already")
+                raise UserError(
+                    f"{where}: {str(address)!r} belongs to portal group {tag_by_address[address]} already",
+                    fix="choose another address or port",
+                )
             if address.port:
                 tag_by_address[address] = group.tag
         group_portals = portals if group.tag == DEFAULT_GROUP_TAG else group.portals
         if group.redirect in (*map(format_address, group_portals), *group.advertise):
-            raise UserError(f"{group.origin.label('redirect')} = {group.redirect!r} is a portal of the group itself")
+            raise UserError(
+                f"{group.origin.label('redirect')} = {group.redirect!r} is a portal of the group itself",
+                fix="give a portal of another group",
+            )

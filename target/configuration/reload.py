@@ -47,8 +47,8 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
     for volume in added:
         if volume.file in freed:
             raise UserError(
-                f"{new.source}: volume {volume.name} has the file of {freed[volume.file]}, which is still served:"
-                " remove the old volume in one reload and add the new one in a second"
+                f"{new.source}: volume {volume.name} has the file of {freed[volume.file]}, which is still served",
+                fix="remove the old volume in one reload and add the new one in a second",
             )
     return VolumeChanges(tuple(volume for volume in new.volumes if volume.name in before), added, removed)
 

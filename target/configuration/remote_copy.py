@@ -68,7 +68,10 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
         keys = LinkTlsConfig._fields
         missing = [key for key in keys if getattr(self, key) is None]
         if 0 < len(missing) < len(keys):
-            raise UserError(f"{self.origin.label(missing[0])} is missing: TLS needs {', '.join(keys)}")
+            raise UserError(
+                f"{self.origin.label(missing[0])} is missing: TLS needs {', '.join(keys)}",
+                fix="set all of them, or none",
+            )
 
     def check_peer_is_not(self, serial: str) -> None:
         """Raise UserError if ``peer_serial`` is ``serial``, the array's own number."""

@@ -21,7 +21,7 @@ from typing import Annotated, Any, ClassVar, TypeAlias, TypeVar, get_args, get_o
 
 from msgspec import NODEFAULT, Meta, ValidationError, convert, structs
 
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError, suggest_name
 from storage_model.formats import FrozenStruct
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import SecretSource, is_env_var_name
@@ -207,10 +207,13 @@ def read_keys(keys: Mapping[str, Key], values: Document, origin: Origin) -> dict
         if name in values:
             converted[key.attribute] = _read_value(key, values[name], origin)
         elif key.is_required:
-            raise UserError(f"{origin.label(name if key.section is None else f'[{name}]')} is missing")
+            raise UserError(
+                f"{origin.label(name if key.section is None else f'[{name}]')} is missing",
+                fix="add it; pairvol config example site-a prints a complete file",
+            )
     for name in values:
         if name not in keys:
-            raise UserError(f"{origin.label(name)} is not a known key{did_you_mean(name, keys)}")
+            raise UserError(f"{origin.label(name)} is not a known key{suggest_name(name, keys)}")
     return converted
 
 
@@ -292,7 +295,7 @@ def check_unique(tables: Iterable[Table], *attributes: str) -> None:
     for table in tables:
         for attribute in attributes:
             if (value := getattr(table, attribute)) is not None and (attribute, value) in used:
-                raise UserError(f"{table.origin.label(attribute)} = {value!r} is used twice")
+                raise UserError(f"{table.origin.label(attribute)} = {value!r} is used twice", fix="change one of them")
             used.add((attribute, value))
 
 

@@ -53,7 +53,10 @@ class Pending(Enum):
 def check_name(text: str, where: str) -> str:
     """Return ``text`` if it is a valid name for a volume, pair or group; otherwise raise UserError."""
     if len(text) > MAX_NAME_LENGTH or not _NAME.fullmatch(text):
-        raise UserError(f"{where}: {text!r} is not a name (1 to {MAX_NAME_LENGTH} letters, digits, '_', '-', '.')")
+        raise UserError(
+            f"{where}: {text!r} is not a name (1 to {MAX_NAME_LENGTH} letters, digits, '_', '-', '.')",
+            fix="choose one such as data-1",
+        )
     return text
 
 
@@ -71,7 +74,7 @@ def _parse_physical_length(value: int | str, where: str) -> int:
 
 def _parse_block_length(value: object, where: str) -> int:
     if str(value) not in ("512", "4096"):
-        raise UserError(f"{where}: a block of {value!r} bytes is not supported (512 or 4096)")
+        raise UserError(f"{where}: a block of {value!r} bytes is not supported", fix="give 512 or 4096")
     return int(str(value))
 
 
@@ -184,8 +187,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         # READ CAPACITY(16) reports the physical block length as an exponent (SBC-3 5.16.2).
         if physical is not None and (physical & (physical - 1) or not block <= physical <= MAX_PHYSICAL_BLOCK_BYTES):
             raise UserError(
-                f"{label('physical')}: a physical block of {physical} bytes is not possible"
-                f" (a power of two from {block} to {MAX_PHYSICAL_BLOCK_BYTES})"
+                f"{label('physical')}: a physical block of {physical} bytes is not possible",
+                fix=f"give a power of two from {block} to {MAX_PHYSICAL_BLOCK_BYTES}",
             )
         if self.memory and self.file is not None:
             raise UserError(f"{label('memory')} = true, but file = {self.file!r}", fix="set only one of them")
@@ -215,10 +218,13 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             )
         if not self.thin:
             raise UserError(
-                f"{where}: an RBD or NBD volume cannot be fully provisioned, because the server reserves no space"
+                f"{where}: an RBD or NBD volume cannot be fully provisioned, because the server reserves no space",
+                fix="omit full",
             )
         if self.removable and self.rbd:
-            raise UserError(f"{where}: an RBD image is not removable, because other gateways may serve it")
+            raise UserError(
+                f"{where}: an RBD image is not removable, because other gateways may serve it", fix="omit removable"
+            )
 
 
 def list_add_options() -> dict[str, Key]:

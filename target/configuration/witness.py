@@ -24,7 +24,10 @@ def _parse_endpoint(value: object, where: str) -> Endpoint:
     except ValueError:
         url, port = urlsplit(""), 0
     if url.scheme not in ("http", "https") or not url.hostname or url.path.strip("/") or url.query:
-        raise UserError(f"{where}: {text!r} is not the URL of an etcd member (http://HOST:{DEFAULT_PORT}, or https)")
+        raise UserError(
+            f"{where}: {text!r} is not the URL of an etcd member (http://HOST:{DEFAULT_PORT}, or https)",
+            fix="give such a URL, or a token from pairvol witness token",
+        )
     return Endpoint(url.hostname, port, url.scheme == "https")
 
 

@@ -1,7 +1,6 @@
 """The network portal: listens for TCP connections, admits them, and holds the target's session table. [IO]"""
 
 import asyncio
-import errno
 import logging
 import os
 import pwd
@@ -13,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_listening
 from storage_model.nexus import ITNexus
 from storage_model.options.address import split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
@@ -174,8 +173,7 @@ class IscsiPortal:
             # asyncio's message repeats the address, so use the plain OS message. Resolver errors have a negative errno.
             number = error.errno or 0
             reason = os.strerror(number) if number > 0 else error.strerror or str(error)
-            hint = "; choose another address or port" if number == errno.EADDRINUSE else ""
-            raise UserError(f"portal {address}: cannot listen: {reason}{hint}") from None
+            raise UserError(f"portal {address}: cannot listen: {reason}", fix=fix_for_listening(error)) from None
         self._servers.append(server)
         bound = [socket_address(socket.getsockname()) for socket in server.sockets]
         self.groups.setdefault(tag, PortalGroup(tag)).addresses += bound

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from storage_model.options.address import ISCSI_PORT
 from storage_model.standards.pcapng import TcpConversation, file_header, packet_block
 from storage_model.standards.scsi_cdb import cdb_length
@@ -59,7 +59,7 @@ def _new_capture(path: Path) -> BinaryIO:
         file = path.open("wb", buffering=0)
         file.write(file_header())
     except OSError as error:
-        raise UserError(f"--trace {path}: {error.strerror}") from None
+        raise UserError(f"--trace {path}: {error.strerror}", fix=fix_for_file(error)) from None
     return file
 
 

@@ -141,9 +141,11 @@ def _parse(texts: tuple[str, ...], default_port: int) -> tuple[Address, ...]:
     try:
         addresses = tuple(dict.fromkeys(split_address(text, default_port, brackets=True) for text in texts))
     except ValueError as error:
-        raise UserError(f"ADDRESS: {error}") from None
+        raise UserError(
+            f"ADDRESS: {error}", fix="give --portal an address of this machine, such as 192.0.2.1:3260"
+        ) from None
     if not addresses:
-        raise UserError("a portal group needs at least one address")
+        raise UserError("a portal group needs at least one address", fix="give one with --portal")
     if default_port and not all(address.port for address in addresses):
         raise UserError("ADDRESS: hosts cannot connect to port 0", fix=f"omit the port to keep {default_port}")
     return addresses

@@ -403,7 +403,7 @@ def _decode(label: str, kind: type[ResultT], document: object) -> ResultT:
     except UnicodeEncodeError:  # a drop-in cannot store it
         raise UserError(f"{label}: an argument is not valid UTF-8", fix="use another name or path") from None
     except ValueError as error:
-        raise UserError(f"{label}: {error}") from None
+        raise UserError(f"{label}: {error}", fix="use the same version of pairvol as the array") from None
 
 
 class _SpaceRequest(Request, frozen=True):

@@ -36,6 +36,7 @@ from storage_model.options.secret import make_secret
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.access import MAX_RULES, check_chap_user, parse_network
 from target.configuration.config import check_iqn
+from target.events.history import select_events
 from target.iscsi.access import AccessRule
 from target.iscsi.transport import PortalConnection
 from target.management.catalog.change import CatalogChange, changing_catalog
@@ -157,10 +158,33 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
 
 
 def _check_name(text: str) -> str:
-    name = check_iqn(normalise_name(text[:1024]), "IQN")
+    try:
+        name = check_iqn(normalise_name(text[:1024]), "IQN")
+    except UserError as error:
+        raise error.followed_by("on a Linux host, it is in /etc/iscsi/initiatorname.iscsi") from None
     if name in (ADMIN_INITIATOR_NAME, NOBODY):
         raise UserError(f"{name} is reserved", fix="use the name in the host's /etc/iscsi/initiatorname.iscsi")
     return name
+
+
+def _explain_unknown_host(text: str, known: Collection[str]) -> UserError:
+    """Return the error for a name that no host has. It may be the part of a host's name after the colon."""
+    matches = [each for each in known if each.partition(":")[2] == text]
+    return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], matches or known)}")
+
+
+def _check_existing_name(context: Context, text: str) -> str:
+    """Like ``_check_name``, but suggest the existing hosts for text that is not an iSCSI name."""
+    if not normalise_name(text[:1024]).startswith(("iqn.", "eui.", "naa.")):
+        raise _explain_unknown_host(text, context.catalog.version.catalog.hosts)
+    return _check_name(text)
+
+
+def _has_existed(context: Context, name: str) -> bool:
+    """Return whether the event history has a completed command for the host. The catalog forgets removed hosts."""
+    history = context.array.history
+    events = select_events([*history.local.list_after(""), *history.peer_copy.list_after("")], names=(name,))
+    return any(event.text.endswith(": completed") for event in events)
 
 
 def _select_volumes(
@@ -241,11 +265,11 @@ def _check_hosts(catalog: Catalog, added_count: int, sites: Sequence[_SiteFacts]
 @handles(HOST_ADD)
 async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
     """Create or extend a host, and return what it needs to log in."""
-    name = _check_name(request.name)
+    name = _check_existing_name(context, request.name) if request.must_exist else _check_name(request.name)
     async with changing_catalog(context, needs_peer=False) as change:
         sites, catalog = await _inspect(change, name), change.catalog
         if request.must_exist and name not in catalog.hosts:
-            raise UserError(f"there is no host {name}{suggest_name(name, catalog.hosts)}")
+            raise _explain_unknown_host(name, catalog.hosts)
         host = _merge_settings(context, catalog.hosts.get(name), name, request)
         added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
         host = replace(host, mappings=host.mappings | added)
@@ -274,15 +298,15 @@ async def set_host(context: Context, request: HostAddRequest) -> HostAddResult:
 @handles(HOST_REMOVE)
 async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemoveResult:
     """Remove a host, or take some volumes from it."""
-    name, config = _check_name(request.name), context.reloader.config
+    name, config = _check_existing_name(context, request.name), context.reloader.config
     async with changing_catalog(context, needs_peer=False) as change:
         sites, before, host = await _inspect(change, name), change.catalog.hosts.get(name), None
         if before is None and any(normalise_name(rule.initiator) == name for rule in config.access):
             raise UserError(
                 f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairvol config reload"
             )
-        if before is None:  # not an error, because the command can be repeated
-            context.progress(f"there is no host {name}{suggest_name(name, change.catalog.hosts)}")
+        if before is None and not _has_existed(context, name):  # an interrupted removal can be repeated
+            raise _explain_unknown_host(name, change.catalog.hosts)
         mappings = frozenset() if before is None else before.mappings
         missing = {each.volume for each in mappings}.difference(*(site.volumes for site in sites))
         lost = set(_select_volumes(context, sites, set(request.volumes) - missing))

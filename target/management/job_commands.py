@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import replace
 
-from storage_model.errors import UserError, suggest_name
+from storage_model.errors import UserError
 from storage_model.management.command import Request
 from storage_model.management.job import JOB_CANCEL, JOB_LIST, CancelRequest, CancelResult, JobList
 from storage_model.management.plan import Plan
@@ -23,8 +23,9 @@ async def cancel_job(context: Context, request: CancelRequest) -> CancelResult:
     """Cancel a job, and wait briefly for its end. Its changes so far stay, and repeating its command completes them."""
     job = context.jobs.running.get(request.id)
     if job is None or job is context.job or job.task is None:
-        others = (str(number) for number, each in context.jobs.running.items() if each is not context.job)
-        raise UserError(f"{context.site} has no job {request.id}{suggest_name('', others)}")
+        raise UserError(
+            f"{context.site} has no job {request.id}", fix="pairvol job list shows the running jobs and their IDs"
+        )
     info = context.jobs.describe(request.id)
     await context.present(Plan((f"cancel job {request.id}, {job.command}; its changes so far stay",)))
     job.cancel(context.origin)

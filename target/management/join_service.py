@@ -304,7 +304,10 @@ def _check_stores(context: Context, request: JoinRequest) -> None:
     for name, size in request.volumes.items():
         if name not in paired:
             guess = did_you_mean(name, paired)
-            raise UserError(f"--file: {array.config.site} has no replicated volume {name!r}{guess}")
+            raise UserError(
+                f"--file: {array.config.site} has no replicated volume {name!r}{guess}",
+                fix=f"choose one of these: {', '.join(paired) or 'none'}, or omit --file",
+            )
         needed = array.volumes[name].size_bytes if name in array.volumes else size
         if size and (size < needed or (size > needed and name not in request.devices)):
             raise UserError(

@@ -117,7 +117,9 @@ async def probe(context: Context, request: Request) -> _Probe:
     """Open a test connection."""
     link = require_link(context)[0].link
     if not link.is_dialer:
-        raise UserError("this array listens for its peer, so it cannot test the link")
+        raise UserError(
+            "this array listens for its peer, so it cannot test the link", fix="run the command at the other site"
+        )
     return _Probe(await link.probe.run(), str(Address(*link.reached_address)))
 
 
@@ -159,7 +161,7 @@ def is_this_site(context: Context, name: str) -> bool:
     config, (_, link) = context.array.config, require_link(context)
     own, other = config.site or config.serial, link.peer_site or link.peer_serial
     if name not in (own, other, config.serial, link.peer_serial):
-        raise UserError(f"there is no site {name[:80]!r}; the sites are {own} and {other}")
+        raise UserError(f"there is no site {name[:80]!r}; the sites are {own} and {other}", fix="give one of them")
     return name in (own, config.serial)
 
 
@@ -178,7 +180,9 @@ def _parse(text: str, default_port: int | None = None) -> Address:
     try:
         address = split_address(text, default_port, brackets=True)
     except ValueError as error:
-        raise UserError(f"address {text[:80]!r}: {error}") from None
+        raise UserError(
+            f"address {text[:80]!r}: {error}", fix="give an address such as 192.0.2.2 or 192.0.2.2:3262"
+        ) from None
     if is_wildcard_address(address.host) or not address.port:
         raise UserError(f"the peer cannot connect to {address}", fix="give an address and a port of the site's machine")
     return address
@@ -268,7 +272,10 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
                     fix=f"run pairvol pair split {name}",
                 )
         if error := (await _probe_link(context, session)).error:
-            raise UserError(f"a test connection failed, so the link was left as it is: {error}")
+            raise UserError(
+                f"a test connection failed, so the link was left as it is: {error}",
+                fix="check the address and the firewall, and that the peer is running",
+            )
         await context.present(
             Plan((f"close the connection to {session.site} and open a new one; hosts pause briefly",))
         )

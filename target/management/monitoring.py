@@ -5,7 +5,7 @@ import logging
 from contextlib import suppress
 from itertools import count
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, suggest_name
 from storage_model.health.report import Health, Level
 from storage_model.management.command import Request
 from storage_model.management.configuration import HEALTH
@@ -39,6 +39,9 @@ async def list_events(context: Context, request: EventsRequest) -> EventsResult:
     local, remote = history.local.list_after(after.local or ""), history.peer_copy.list_after(after.peer or "")
     cursor = Cursor(local[-1].id if local else after.local, remote[-1].id if remote else after.peer)
     events = select_events([*local, *remote], request.since, _find_related_names(config, request.name))
+    known = {volume.name for volume in config.volumes} | {pair.group for pair in config.pairs if pair.group}
+    if request.name and not (events or request.name in known or request.since or after.local or after.peer):
+        notes.append(f"no event names {request.name[:80]}{suggest_name(request.name[:80], known)}")
     if omitted := _count_excess(events):
         notes.append(f"the {omitted} oldest events are omitted; give a NAME to select fewer")
     return EventsResult(tuple(events[omitted:]), tuple(notes), cursor)

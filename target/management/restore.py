@@ -280,4 +280,6 @@ async def _take_back(context: Context, request: _SwapRequest) -> None:
     try:
         await control.request(PairRequest(PairVerb.SWAP_RESYNC, control.serial, group=True))
     except PairRefused as refused:
-        raise UserError(f"pair {name}: swap refused: {refused.describe(peer.sites)}") from None
+        raise UserError(
+            f"pair {name}: swap refused: {refused.describe(peer.sites)}", fix="see pairvol health"
+        ) from None

@@ -187,9 +187,9 @@ class ManagementService:
         """Return the state directory. On the admin socket, first check that a session has these TCP ``ends``."""
         state_dir, portal = self._array.config.state_dir, self._array.portal
         if connection.local_user and not any(ends == [each.peer, each.local_address] for each in portal.logged_in):
-            raise UserError("that connection does not lead to this array")
+            raise UserError("that connection does not lead to this array", fix="use -a STATE_DIR on its machine")
         if state_dir is None or not (connection.local_user or is_this_machine(connection.host)):
-            raise UserError("the admin socket is not available to this session")
+            raise UserError("the admin socket is not available to this session", fix="use -a STATE_DIR on its machine")
         return {"state_dir": os.path.abspath(state_dir)}
 
     def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Operation:
@@ -230,7 +230,7 @@ class ManagementService:
             failure = f"internal error: {type(error).__name__}: {error}"
             log.error("%s by %s: %s", label, context.origin, failure)
             log.debug("%s", label, exc_info=error)
-            raise UserError(failure) from None
+            raise UserError(failure, fix="report this bug") from None
         log.log(level, "%s by %s: completed", label, context.origin)
         return result
 

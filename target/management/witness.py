@@ -143,7 +143,10 @@ async def _test(context: Context, table: Document, *, write: str, expect: str | 
             f"{config.site_name} cannot use {url}: {error}" for url, error in client.endpoint_errors.items() if error
         ]
     except StoreUnreachable as error:
-        raise UserError(f"the witness cannot be used: {error}") from None
+        raise UserError(
+            f"the witness cannot be used: {error}",
+            fix="check that it is running, and that both sites reach it at that address",
+        ) from None
     finally:
         await client.close()
 

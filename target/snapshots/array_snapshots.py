@@ -485,11 +485,14 @@ class ArraySnapshots:
     def require_state(self, number: int, state: SnapshotState) -> list[SnapshotRecord]:
         """Return the records of a snapshot. Raises UserError unless all are in ``state``."""
         if not (records := self.list_records(number=number)):
-            raise UserError("the snapshot has been deleted")
+            raise UserError("the snapshot has been deleted", fix="see pairvol snapshot list")
         for record in records:
             if record.state is not state:
                 detail = f": {record.problem}" if record.problem else ""
-                raise UserError(f"snapshot {record.name} of volume {record.volume} is {record.state.value}{detail}")
+                raise UserError(
+                    f"snapshot {record.name} of volume {record.volume} is {record.state.value}{detail}",
+                    fix="choose another from pairvol snapshot list",
+                )
         return records
 
     async def _change_state(self, number: int, old: SnapshotState, new: SnapshotState) -> None:

@@ -9,7 +9,7 @@ from copy import deepcopy
 from functools import lru_cache, partial
 from pathlib import Path
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from storage_model.formats import decode_json, encode_json
 from target.configuration.lun_history import LunHistory
 from target.configuration.schema import Document
@@ -49,7 +49,7 @@ class DropInStore:
         except (FileNotFoundError, NotADirectoryError):
             return {}
         except OSError as error:
-            raise UserError(f"{self.directory}: {error.strerror}") from None
+            raise UserError(f"{self.directory}: {error.strerror}", fix=fix_for_file(error)) from None
         return {name: self._read(self.directory / f"{name}.toml") for name in sorted(names)}
 
     @staticmethod
@@ -57,9 +57,11 @@ class DropInStore:
         try:
             return deepcopy(_parse_cached(path.read_text(encoding="utf-8")))
         except OSError as error:
-            raise UserError(f"{path}: {error.strerror}") from None
+            raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
         except (ValueError, RecursionError) as error:
-            raise UserError(f"{path}: not TOML: {error}") from None
+            raise UserError(
+                f"{path}: not TOML: {error}", fix="correct that line, or restore the file from a backup"
+            ) from None
 
     def write(self, changes: DropInChanges) -> None:
         """Write or remove drop-ins, one at a time and in the given order."""
@@ -77,7 +79,7 @@ class DropInStore:
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:
-            raise UserError(f"{path}: {error.strerror}") from None
+            raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
 
     def write_secret(self, name: str, data: bytes | None) -> str:
         """Write the secret file ``name``, or remove it if ``data`` is None. Return its path for use in a drop-in."""
@@ -92,7 +94,7 @@ class DropInStore:
         except (FileNotFoundError, NotADirectoryError):
             return ()
         except OSError as error:
-            raise UserError(f"{path}: {error.strerror}") from None
+            raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
         except ValueError:
             raise UserError(
                 f"{path}: damaged", fix="set lun for each configured volume, and delete this file"
@@ -133,7 +135,7 @@ class DropInStore:
         try:
             write_with_reserve(self.state_dir, partial(self._write_file, directory, name, data))
         except OSError as error:
-            raise UserError(f"cannot write {directory / name}: {error.strerror}") from None
+            raise UserError(f"cannot write {directory / name}: {error.strerror}", fix=fix_for_file(error)) from None
 
     def _write_file(self, directory: Path, name: str, data: bytes | None) -> None:
         temporary = f".{name}.new"

@@ -306,7 +306,10 @@ class MetadataStore:
                 known = (serial, uuid.uuid4().hex)
                 database.execute("INSERT INTO array (serial, identity) VALUES (?, ?)", known)
             elif known[0] != serial and given:
-                raise UserError(f"{self._path}: belongs to array {known[0]}, not to array {serial}")
+                raise UserError(
+                    f"{self._path}: belongs to array {known[0]}, not to array {serial}",
+                    fix="give each array its own state directory",
+                )
         if path is not None:
             self._reserve_space()
         self.serial: str = known[0]
@@ -445,7 +448,10 @@ class MetadataStore:
         try:
             return [(ITNexus.decode(nexus), decode_json(dict[int, str], units)) for nexus, units in rows]
         except ValueError as error:
-            raise UserError(f"the stored LUN mappings of hosts cannot be read: {error}") from None
+            raise UserError(
+                f"the stored LUN mappings of hosts cannot be read: {error}",
+                fix="restore the state directory from a backup",
+            ) from None
 
     async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
         """Durably store LUN-to-WWID mappings. An empty mapping deletes its nexus. Raises MediumFailure."""

@@ -31,7 +31,11 @@ class StateDirectory:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._lock)
-            _raise_unusable(path, "in use by another array; give each array its own directory")
+            _raise_unusable(
+                path,
+                "in use by another array",
+                f"it is already running (see pairvol status -a {path}); stop it first, or choose another --state-dir",
+            )
 
     def record_config_file(self, source: str) -> None:
         """Store the configuration's ``source`` if it is a file, so that the CLI can show how to start the array."""
@@ -82,22 +86,20 @@ def _check_owners(path: Path, own_uid: int) -> None:
         _raise_unusable(path, "not a directory")
     _check_owner(path, path, status, own_uid)
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        _raise_unusable(path, f"writable by other users: chmod go-w {path}, or use a new subdirectory")
+        _raise_unusable(path, "writable by other users", f"run chmod go-w {path}, or use a new subdirectory")
     with os.scandir(path) as entries:
         for entry in entries:
             status = entry.stat(follow_symlinks=False)
             _check_owner(path, Path(entry), status, own_uid)
             if stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWOTH:
-                _raise_unusable(path, f"{entry.name} is world-writable: chmod o-w {entry.path}")
+                _raise_unusable(path, f"{entry.name} is world-writable", f"run chmod o-w {entry.path}")
 
 
 def _check_owner(directory: Path, path: Path, status: os.stat_result, own_uid: int) -> None:
     if status.st_uid not in (own_uid, 0):
         what = "it" if path == directory else f"{path.name} in it"
         hint = f"if you trust {what}: chown -h {own_uid} {path}"
-        _raise_unusable(
-            directory, f"{what} belongs to {_user_name(status.st_uid)}, not to {_user_name(own_uid)}; {hint}"
-        )
+        _raise_unusable(directory, f"{what} belongs to {_user_name(status.st_uid)}, not to {_user_name(own_uid)}", hint)
 
 
 def _user_name(number: int) -> str:
@@ -107,5 +109,5 @@ def _user_name(number: int) -> str:
         return f"user {number}"
 
 
-def _raise_unusable(path: Path, reason: str) -> NoReturn:
-    raise UserError(f"state directory {path}: {reason}") from None
+def _raise_unusable(path: Path, reason: str, fix: str = "choose another with --state-dir") -> NoReturn:
+    raise UserError(f"state directory {path}: {reason}", fix=fix) from None

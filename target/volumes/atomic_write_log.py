@@ -12,7 +12,7 @@ from struct import Struct
 from typing import BinaryIO
 from zlib import crc32
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from storage_model.volume import Buffer
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.file_system import sync_parent_directory, write_durably
@@ -112,7 +112,8 @@ def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: 
         return
     except OSError as error:
         raise UserError(
-            f"volume file {path}: cannot replay the atomic write in {log.name}: {error.strerror}"
+            f"volume file {path}: cannot replay the atomic write in {log.name}: {error.strerror}",
+            fix=fix_for_file(error),
         ) from error
 
 

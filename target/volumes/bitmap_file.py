@@ -10,7 +10,7 @@ from functools import partial
 from itertools import groupby
 from pathlib import Path
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.volume import MediumFailure
 from target.runtime.state_watchdog import StateWatchdog
@@ -81,7 +81,9 @@ class BitmapFile:
                 os.posix_fallocate(self._file, 0, length)
                 os.fsync(self._file)
         except OSError as error:
-            raise UserError(f"{self._path}: cannot extend it to {length} bytes: {error.strerror}") from None
+            raise UserError(
+                f"{self._path}: cannot extend it to {length} bytes: {error.strerror}", fix=fix_for_file(error)
+            ) from None
 
     async def reserve_in_thread(self, size_bytes: int) -> None:
         """Run :meth:`reserve` in turn with the saves, so that neither consumes a writeback error of the other."""

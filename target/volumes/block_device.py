@@ -63,7 +63,10 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
     if size_bytes is None:
         size_bytes = device_bytes - device_bytes % block_length
     if not 0 < size_bytes <= device_bytes:
-        raise UserError(f"block device {path}: it has {device_bytes} bytes, not the {size_bytes} of the volume")
+        raise UserError(
+            f"block device {path}: it has {device_bytes} bytes, not the {size_bytes} of the volume",
+            fix="omit the size, or choose another device",
+        )
     return size_bytes
 
 

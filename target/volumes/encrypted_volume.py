@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from storage_model.options.secret import SecretSource
 from storage_model.process.secret_files import read_secret_file
 from storage_model.volume import AtomicVolume, Buffer, Extent, MediumFailure, Volume
@@ -84,7 +84,7 @@ class KeyFile:
                 _create_key_file(path)
             key = read_secret_file(SecretSource(str(path), key_label="key file", separator=" "), _MAX_KEY_FILE_BYTES)
         except OSError as error:
-            raise UserError(f"key file {path}: {error.strerror}") from None
+            raise UserError(f"key file {path}: {error.strerror}", fix=fix_for_file(error)) from None
         if len(key) != KEY_BYTES:
             raise UserError(
                 f"key file {path}: it has {len(key)} bytes, not {KEY_BYTES}",

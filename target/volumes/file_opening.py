@@ -8,7 +8,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
 from target.volumes.file_system import is_open_for_writing
 from target.volumes.path_errors import explain_open_error
@@ -92,7 +92,9 @@ def lock_and_size(
         if should_lock:
             fcntl.flock(descriptor, (fcntl.LOCK_SH if read_only else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except OSError as error:
-        raise UserError(f"volume file {path}: in use by another array, or by another volume of this one") from error
+        raise UserError(
+            f"volume file {path}: in use by another array, or by another volume of this one", fix="choose another file"
+        ) from error
     current = os.fstat(descriptor).st_size
     with suppress(OSError):  # hosts get the read error
         _check_is_raw(descriptor, path, has_right_size=size_bytes in (None, current))
@@ -100,13 +102,21 @@ def lock_and_size(
         try:
             os.ftruncate(descriptor, size_bytes)
         except OSError as error:
-            raise UserError(f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}") from error
+            raise UserError(
+                f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)
+            ) from error
         return size_bytes
     if size_bytes is not None and current != size_bytes:
         larger = f"; to make it larger: truncate -s {size_bytes} {path}" if current < size_bytes else ""
-        raise UserError(f"volume file {path}: it has {current} bytes, not the {size_bytes} of the volume{larger}")
+        raise UserError(
+            f"volume file {path}: it has {current} bytes, not the {size_bytes} of the volume{larger}",
+            fix="to keep its size, omit the size",
+        )
     if current == 0 or current % block_length:
-        raise UserError(f"volume file {path}: {current} bytes are not a whole number of {block_length}-byte blocks")
+        raise UserError(
+            f"volume file {path}: {current} bytes are not a whole number of {block_length}-byte blocks",
+            fix=f"extend it with truncate -s %{block_length} {path}, or choose another file",
+        )
     return current
 
 
@@ -121,7 +131,9 @@ def preallocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None
     except OSError as error:
         if new:
             os.ftruncate(descriptor, 0)  # free the space; a non-empty file would be accepted at the next start
-        raise UserError(f"volume file {path}: cannot allocate its {size_bytes} bytes: {error.strerror}") from error
+        raise UserError(
+            f"volume file {path}: cannot allocate its {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)
+        ) from error
 
 
 def probe_file(
@@ -137,7 +149,10 @@ def probe_file(
         assert size_bytes is not None
         _check_can_create(path)
         if not thin and size_bytes > shutil.disk_usage(path.parent).free:
-            raise UserError(f"volume file {path}: cannot allocate its {size_bytes} bytes: not enough free space")
+            raise UserError(
+                f"volume file {path}: cannot allocate its {size_bytes} bytes: not enough free space",
+                fix="give a smaller size, or make the volume thin",
+            )
         return "", size_bytes
     descriptor = open_descriptor(path, False, read_only, is_exclusive=not is_served)
     try:
@@ -170,7 +185,10 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, thin: bool, rea
     if before >= size_bytes and (thin or read_only):
         return
     if read_only:
-        raise UserError(f"volume file {path}: cannot grow from {before} to {size_bytes} bytes: it is read-only")
+        raise UserError(
+            f"volume file {path}: cannot grow from {before} to {size_bytes} bytes: it is read-only",
+            fix="make it writable first",
+        )
     if before < size_bytes and is_block_device(path):
         raise UserError(
             f"block device {path}: cannot grow from {before} to {size_bytes} bytes", fix="extend the device first"
@@ -181,7 +199,9 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, thin: bool, rea
         if not thin and not is_block_device(path):
             preallocate(descriptor, path, size_bytes, False)
     except OSError as error:
-        raise UserError(f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}") from error
+        raise UserError(
+            f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)
+        ) from error
     except UserError:
         os.ftruncate(descriptor, before)
         raise

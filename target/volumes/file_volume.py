@@ -156,9 +156,12 @@ class FileVolume:
         """
         path = Path(path)
         if size_bytes is not None and (size_bytes <= 0 or size_bytes % block_length):
-            raise UserError(f"volume file {path}: {size_bytes} bytes are not whole {block_length}-byte blocks")
+            raise UserError(
+                f"volume file {path}: {size_bytes} bytes are not whole {block_length}-byte blocks",
+                fix=f"give a multiple of {block_length}",
+            )
         if create and size_bytes is None and not path.exists():
-            raise UserError(f"volume file {path}: a new file needs a size")
+            raise UserError(f"volume file {path}: a new file needs a size", fix="give one, such as 1G")
         descriptor = open_descriptor(path, create and not read_only, read_only)
         try:
             new = os.fstat(descriptor).st_size == 0

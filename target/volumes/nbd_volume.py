@@ -167,7 +167,7 @@ class NbdVolume(NetworkVolume):
                 raise MediumFailure(f"{uri} is read-only: make the volume write-protected")
         except VolumeError as error:
             connection.close()
-            raise UserError(str(error)) from None
+            raise UserError(str(error), fix="check the URI, and that the NBD server is running") from None
         return cls(connection, hashlib.sha256(f"{serial} {uri}".encode()).hexdigest()[:32], block_length)
 
     def _use_connection(self, connection: NbdConnection) -> None:

@@ -40,7 +40,10 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
         case errno.EISDIR:
             return UserError(f"{subject}: not a regular file", fix=f"name a file in it, such as {path / 'disk.img'}")
         case errno.EBUSY:
-            return UserError(f"{subject}: in use: mounted, part of another device, or served already")
+            return UserError(
+                f"{subject}: in use: mounted, part of another device, or served already",
+                fix="lsblk shows its users; release it, or choose another",
+            )
         case errno.EROFS:
             return UserError(f"{subject}: read-only file system", fix="mount it read-write, or choose another path")
         case errno.EPERM if is_device:
@@ -48,7 +51,7 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
             return UserError(f"{subject}: the device policy of the array's unit or container denies it", fix=fix)
         case errno.EACCES:
             return _explain_permissions(path, is_read_only=is_read_only).within(subject)
-    return UserError(f"{subject}: {os.strerror(number or errno.EIO)}")
+    return UserError(f"{subject}: {os.strerror(number or errno.EIO)}", fix="choose a regular file or a block device")
 
 
 def _explain_permissions(path: Path, *, is_read_only: bool) -> UserError:

@@ -18,7 +18,7 @@ from hashlib import sha256
 from pathlib import Path
 from threading import Lock, Thread
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from target.runtime.machine_identity import machine_identity
 from target.volumes.block_device import device_volume_id, is_block_device
 from target.volumes.file_system import sync_parent_directory
@@ -116,11 +116,15 @@ def _read_sidecar(sidecar: Path, path: Path) -> str | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise UserError(f"volume file {path}: cannot read its volume ID from {sidecar}: {error.strerror}") from None
+        raise UserError(
+            f"volume file {path}: cannot read its volume ID from {sidecar}: {error.strerror}", fix=fix_for_file(error)
+        ) from None
     try:
         return _parse_volume_id(os.read(descriptor, 64).rstrip(b"\n"), path)
     except OSError as error:
-        raise UserError(f"volume file {path}: cannot read its volume ID from {sidecar}: {error.strerror}") from None
+        raise UserError(
+            f"volume file {path}: cannot read its volume ID from {sidecar}: {error.strerror}", fix=fix_for_file(error)
+        ) from None
     finally:
         os.close(descriptor)
 
@@ -163,7 +167,9 @@ def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
     except OSError as error:
         if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):  # an image in a read-only location
             return sha256(f"{machine_identity()} {path.resolve()}".encode()).hexdigest()[:32]
-        raise UserError(f"volume file {path}: cannot store its volume ID in {sidecar}: {error.strerror}") from None
+        raise UserError(
+            f"volume file {path}: cannot store its volume ID in {sidecar}: {error.strerror}", fix=fix_for_file(error)
+        ) from None
 
 
 def read_stamp(file: int | Path) -> int | None:

@@ -80,9 +80,9 @@ def test_a_secret_that_is_too_short_is_refused(command: Sequence[str], tmp_path:
 @COMMANDS
 def test_missing_secret_file_or_variable_is_rejected(command: Sequence[str], tmp_path: Path) -> None:
     line = load_error(with_chap(command, f"secret-file={tmp_path / 'nothing'}"))
-    assert line.endswith("No such file or directory")
+    assert line.endswith("No such file or directory; correct the path, or create what is missing")
     line = load_error(with_chap(command, "secret-env=PAIRVOL_NO_SUCH_SECRET"))
-    assert line.endswith("environment variable PAIRVOL_NO_SUCH_SECRET is not set")
+    assert "environment variable PAIRVOL_NO_SUCH_SECRET is not set; export PAIRVOL_NO_SUCH_SECRET " in line
 
 
 @COMMANDS
@@ -93,7 +93,9 @@ def test_one_secret_for_both_directions_is_refused(command: Sequence[str], tmp_p
         arguments[-1] += f",mutual-user={TARGET_USER},mutual-secret-file={other}"
     else:
         arguments += ["--mutual-user", TARGET_USER, "--mutual-secret-file", str(other)]
-    assert load_error(arguments).endswith(("they must differ", "must differ from the initiator's"))
+    assert load_error(arguments).endswith(
+        ("they must differ", "must differ from the initiator's; give the target a secret of its own")
+    )
 
 
 def test_secret_on_the_command_line_is_rejected_and_not_echoed() -> None:

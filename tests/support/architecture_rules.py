@@ -481,6 +481,24 @@ def json_is_parsed_in_one_place(source: SourceFile) -> Iterator[Violation]:
         yield source.violation(line, "do not parse JSON by hand: declare the format with storage_model.formats.")
 
 
+_STATES_VALID_INPUT = re.compile(
+    r"\b(must|requires?|required|expected|such as|one of|at (most|least)|give|set|use|run|choose|only)\b"
+    r"|suggest_name|hint|URL \(",
+    re.IGNORECASE,
+)
+
+
+def errors_have_a_fix(source: SourceFile) -> Iterator[Violation]:
+    """Check that a UserError has ``fix=``, unless its text states the valid input.
+
+    An error that passes on a complete message has ``fix=""``. ``target.testing`` reports mistakes in code instead.
+    """
+    for node in source.nodes if "UserError(" in source.text and not source.path.startswith("target/testing/") else ():
+        is_bare = isinstance(node, ast.Call) and _dotted_name(node.func) == "UserError" and not node.keywords
+        if is_bare and not _STATES_VALID_INPUT.search(ast.unparse(node)):
+            yield source.violation(node, "this error has no fix: add fix= with a valid example or the next command.")
+
+
 def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
     """Check that a test has no fixed sleep, which wastes time on a fast machine and fails on a slow one."""
     for node in source.nodes if "sleep" in source.text else ():
@@ -523,6 +541,7 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     no_coroutines_in_pure_files,
     no_io_builtins,
     json_is_parsed_in_one_place,
+    errors_have_a_fix,
     has_module_docstring,
     kind_is_spelled_right,
 )

@@ -386,3 +386,11 @@ def test_management_reaches_the_file_system_only_through_access_store(code: str,
     library = SourceFile("target/volumes/device.py", "def is_device(path): return path.stat()")
     violations = list(find_unguarded_calls([SourceFile("target/management/a.py", code), library]))
     assert len(violations) == (0 if is_allowed else 1)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "count"),
+    [('f"{path}: {error.strerror}"', 1), ('"it is full", fix="free some space"', 0), ('"--lun must be 0 to 9"', 0)],
+)
+def test_user_error_without_a_fix_is_reported(arguments: str, count: int) -> None:
+    assert len(messages(rules.errors_have_a_fix, "target/a.py", f"raise UserError({arguments})")) == count

@@ -120,7 +120,10 @@ class Testbed:
 
     def find_unit(self, lun: int) -> LogicalUnit:
         if lun not in self.array.units:
-            raise UserError(f"no LUN {lun}: the array has {_describe_numbers('LUN', sorted(self.array.units))}")
+            raise UserError(
+                f"no LUN {lun}: the array has {_describe_numbers('LUN', sorted(self.array.units))}",
+                fix="give one of those",
+            )
         return self.array.units[lun]
 
     def establish_unit_attention(self, code: str, lun: int | None = None, host: str | None = None) -> None:
@@ -166,13 +169,17 @@ class Testbed:
             )
         config = next((volume for volume in self.array.config.volumes if volume.lun == lun), None)
         if config is None:
-            raise UserError(f"LUN {lun} is offline; the array's log has the reason")
+            raise UserError(
+                f"LUN {lun} is offline; the array's log has the reason", fix="choose another LUN, or repair its store"
+            )
         await self.array.volumes[config.name].grow(size_bytes)
 
     def check_port(self, port: int) -> None:
         if port not in self.array.server.port_groups:
             ports = self.array.server.port_groups.numbers
-            raise UserError(f"no port {port}: the array has {_describe_numbers('port', ports)}")
+            raise UserError(
+                f"no port {port}: the array has {_describe_numbers('port', ports)}", fix="give one of those"
+            )
 
     def get_address(self, port: int) -> str:
         """Return the ``host:port`` of a target port's first portal."""
@@ -216,7 +223,7 @@ class Testbed:
         nexuses = {session: session.nexus for session in self.array.portal.logged_in if session.nexus is not None}
         sessions = [each for each, nexus in nexuses.items() if host is None or matches_host(host, nexus.initiator_name)]
         if not sessions:
-            raise UserError(f"ping: {_describe_no_host(host)}")
+            raise UserError(f"ping: {_describe_no_host(host)}", fix="log the host in first")
         return all(await asyncio.gather(*(_ping_session(each, seconds) for each in sessions)))
 
     async def drop_sessions(self) -> None:
@@ -249,7 +256,7 @@ class Testbed:
             await self._wait_state_lost()
             volumes, name = [each.name for each in self.array.config.volumes], f"test-{secrets.token_hex(4)}"
             if not volumes:
-                raise UserError("the array has no volume to take a snapshot of")
+                raise UserError("the array has no volume to take a snapshot of", fix="add a volume first")
             return await self.array.snapshots.create(volumes, volumes[0], name)
 
     async def restore_snapshot(self, number: int) -> None:
@@ -268,15 +275,18 @@ class Testbed:
 
     def _check_snapshot(self, number: int) -> None:
         if not (records := self.array.snapshots.list_records(number=number)):
-            raise UserError(f"no snapshot {number}: it was deleted, or never taken")
+            raise UserError(f"no snapshot {number}: it was deleted, or never taken", fix="take a new one")
         if problem := next((each.problem for each in records if each.problem), ""):
-            raise UserError(f"snapshot {number} is invalid: {problem}")
+            raise UserError(f"snapshot {number} is invalid: {problem}", fix="take a new one")
         self.array.volumes.check_no_operation(each.volume for each in records)
 
     def _check_standalone(self, operation: str) -> None:
         for unit in self.array.units.values():
             if unit.coordinator is not None:
-                raise UserError(f"{operation} cannot be simulated, because LUN {unit.lun} is shared with another array")
+                raise UserError(
+                    f"{operation} cannot be simulated, because LUN {unit.lun} is shared with another array",
+                    fix="choose a local volume",
+                )
 
     def _add_write_caches(self) -> None:
         """Give each unshared LU a write cache, now and when a reload changes the LUs."""

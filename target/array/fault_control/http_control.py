@@ -11,7 +11,7 @@ from functools import partial
 
 from aiohttp import web
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_listening
 from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_faults, parse_seconds
 from storage_model.options.address import Address, format_address, is_loopback
@@ -40,7 +40,10 @@ async def serving_http_control(testbed: Testbed, address: Address) -> AsyncItera
         try:
             listener = await listen_http(runner.server, *address)
         except OSError as error:
-            raise UserError(f"--fault-control {format_address(address)}: cannot listen: {error.strerror}") from None
+            raise UserError(
+                f"--fault-control {format_address(address)}: cannot listen: {error.strerror}",
+                fix=fix_for_listening(error),
+            ) from None
         with closing(listener):
             yield f"http://{format_address(listener.sockets[0].getsockname()[:2])}"
     finally:

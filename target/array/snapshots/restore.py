@@ -132,7 +132,9 @@ class Restores:
                     fix="repeat the command then, or see pairvol health for the replacement of a replica's disk",
                 )
             if not restore.task.cancelled() and restore.task.exception() is None:
-                raise UserError(f"{restore.label}: the restore has just finished")
+                raise UserError(
+                    f"{restore.label}: the restore has just finished", fix="to undo it, restore another snapshot"
+                )
         if records := [each for each in self._snapshots.list_records(number=number) if each.restore is not None]:
             restore = Restore(records, is_aborted=True)
             if number in self.running:
@@ -189,7 +191,10 @@ class Restores:
         """Raise UserError if the state of a snapshot or of its volumes rules out a restore."""
         names, volumes = f"{records[0].scope} {records[0].name}", [record.volume for record in records]
         if records[0].kind is not SnapshotKind.USER:
-            raise UserError(f"{records[0].name} is a resync image, which only pairvol pair takeover --force restores")
+            raise UserError(
+                f"{records[0].name} is a resync image, which only pairvol pair takeover --force restores",
+                fix="choose another snapshot from pairvol snapshot list",
+            )
         for record in records:
             if record.state is SnapshotState.INVALID:
                 release = f"to release the half-restored volumes, run pairvol snapshot delete {names} --force"

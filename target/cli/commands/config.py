@@ -10,7 +10,7 @@ from initiator_shim.pair_control.exit_codes import OK
 from storage_model.management.configuration import CONFIG_SHOW, PROFILE, RELOAD, ReloadResult
 from storage_model.protocol.management import JsonObject
 from target.cli.client import array_command
-from target.cli.command import LocalCommand
+from target.cli.command import SURPLUS_WORD, LocalCommand
 from target.cli.connection import SiteRule
 
 
@@ -66,7 +66,11 @@ def _check(args: argparse.Namespace) -> int:
 COMMANDS = [
     array_command(CONFIG_SHOW, "print the configuration in effect, as TOML", _format_config),
     LocalCommand(
-        "config check", "check that pairvol serve would start with these options", _check, _add_check_arguments
+        "config check",
+        "check that pairvol serve would start with these options",
+        _check,
+        _add_check_arguments,
+        replaced_options={SURPLUS_WORD: "--config FILE"},
     ),
     array_command(
         RELOAD, "apply the edited configuration files, and print the changes", _format_reload, sites=SiteRule.CHOSEN

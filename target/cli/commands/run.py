@@ -121,7 +121,8 @@ class _Child:
         try:
             self._pid = _spawn(command, environment)
         except OSError as error:
-            print(f"pairvol: run: cannot execute {command[0]}: {error.strerror}", file=sys.stderr)
+            fix = "give the path of an executable file, or a program on $PATH"
+            print(f"pairvol: run: cannot execute {command[0]}: {error.strerror}; {fix}", file=sys.stderr)
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
         # WNOWAIT keeps the process ID reserved until no signal can be forwarded to it any more.
         await asyncio.to_thread(os.waitid, os.P_PID, self._pid, os.WEXITED | os.WNOWAIT)

@@ -4,7 +4,7 @@ import argparse
 
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag
 from target.cli.array import build_configuration, serve
-from target.cli.command import LocalCommand
+from target.cli.command import SURPLUS_WORD, LocalCommand
 from target.cli.parser import OneLineParser
 from target.configuration.config import DEFAULT_PORTAL, ArrayConfig
 
@@ -180,6 +180,10 @@ COMMANDS = [
         serve,
         add_array_arguments,
         epilog=_EPILOG,
-        replaced_options={"--check": "pairvol config check", "--example": "pairvol config example"},
+        replaced_options={
+            "--check": "pairvol config check",
+            "--example": "pairvol config example",
+            SURPLUS_WORD: "--volume SIZE or --config FILE",
+        },
     )
 ]

@@ -256,7 +256,10 @@ async def _run_activate(session: IscsiSession, args: argparse.Namespace) -> int:
             await send_pair_control(session, unit.lun, PairControlOut(PairOut.ACTIVATE), b"", args.timeout_seconds)
         except PairRefused as refused:
             if refused.refusal is Refusal.NOT_CONFIGURED:
-                raise UserError(f"activate {unit.volume}: not an unpaired Ceph volume") from None
+                raise UserError(
+                    f"activate {unit.volume}: not an unpaired Ceph volume",
+                    fix=f"to serve a replicated volume here, run pairvol pair swap {unit.volume}",
+                ) from None
             raise UserError(f"activate {unit.volume}: {refused}{general_hint(refused.refusal)}") from None
     lines = (f"volume {unit.volume}: this gateway is now active" for unit in units)
     print_result(args, {"activated": [unit.lun for unit in units]}, "\n".join(lines))

@@ -6,7 +6,7 @@ import os
 import shlex
 from pathlib import Path
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import default_witness_dir
@@ -156,7 +156,7 @@ def _read(option: str, path: str | None, *, is_secret: bool = False) -> str | No
             )
         return data.decode()
     except OSError as error:
-        raise UserError(f"{option}: {path}: {error.strerror}") from None
+        raise UserError(f"{option}: {path}: {error.strerror}", fix=fix_for_file(error)) from None
     except UnicodeDecodeError:
         raise UserError(
             f"{option}: {path} is not UTF-8 text", fix="certificates and keys must be in PEM format"

@@ -237,7 +237,7 @@ class Reconciler:
             is_race = refused.refusal in (Refusal.NOT_CONFIGURED, Refusal.NOT_PAIRED)
             if refused.refusal.sense_key != SenseKey.NOT_READY and not is_race:
                 verb, reason = request.verb.describe(self._array.sites), refused.describe(self._array.sites)
-                raise UserError(f"cannot {verb} the pair: {reason}") from None
+                raise UserError(f"cannot {verb} the pair: {reason}", fix="") from None
 
     # Removal
 
@@ -305,7 +305,8 @@ class Reconciler:
         reason = "has served it alone" if volume.has_served_alone else "has snapshots of it"
         return UserError(
             f"{peer} has {change} while disconnected, but {site} {reason}; its removal at {site} needs a confirmation,"
-            " and its group is not replicated until then"
+            " and its group is not replicated until then",
+            fix="",
         )
 
     async def _delete_pair(self, volume: VolumeDropIn, control: PairControl, removal: Removal) -> None:
@@ -332,7 +333,9 @@ class Reconciler:
             await volume.set_pending(Pending.REMOVE)
             commands = f"pairvol volume set {volume.name} --local", successor.settings.format_set_command(volume.name)
             self._peer_commands[name_volume(volume.name)] = " --force && ".join(commands)
-            raise UserError("its pair was replaced after this site's backup was taken, so it needs a new replica")
+            raise UserError(
+                "its pair was replaced after this site's backup was taken, so it needs a new replica", fix=""
+            )
         kept_at = catalog.kept.get(volume.name, ())
         return await self._remove(volume, Removal(kept_at, dead_hosts=tuple(volume.list_reserving_hosts())))
 

@@ -268,7 +268,10 @@ class VolumeDropIn:
     def check_unreserved(self, dead_hosts: Collection[str]) -> None:
         """Raise UserError if any host other than ``dead_hosts`` has a reservation or a registration."""
         if hosts := [host for host in self.list_reserving_hosts() if host not in dead_hosts]:
-            raise UserError(f"volume {self.name} is reserved or registered by {', '.join(hosts)}")
+            raise UserError(
+                f"volume {self.name} is reserved or registered by {', '.join(hosts)}",
+                fix="release the reservation and unregister those hosts first",
+            )
 
     async def detach_pair(self, pending: Pending | None) -> None:
         """Make the volume a local one, with the mark ``pending``. Its pair must be SMPL."""

@@ -11,6 +11,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import ISCSI_PORT, Address, split_address
+from storage_model.process.locations import is_witness_dir
 from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
 from target.configuration.schema import Document
@@ -74,7 +75,8 @@ class _Site:
                 raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairvol site set --portal")
             if target != old_target:
                 raise UserError(
-                    f"{options.name} has the target name {old['array']['iqn']}, which cannot change any more"
+                    f"{options.name} has the target name {old['array']['iqn']}, which cannot change any more",
+                    fix="omit --target-name",
                 )
             self.document = old | {key: value for key, value in self.document.items() if key == "http"}
         if self.link and str(self.listen) != old_listen:
@@ -97,6 +99,8 @@ class _Site:
         """Refuse the directory of another site. ``serial`` is that of the token, or None for ``init``."""
         path, fix = self.directory.state_dir, "choose an empty directory with --state-dir"
         if old is None:
+            if is_witness_dir(path):
+                raise UserError(f"{path} belongs to a witness", fix=fix)
             if (path / "metadata.sqlite").exists() or not self.is_stopped:
                 raise UserError(f"{path} belongs to an array that pairvol init or join did not set up", fix=fix)
             return

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from storage_model.errors import PairvolError, UserError
+from storage_model.errors import PairvolError, UserError, fix_for_file
 from storage_model.formats import Message, decode_json, encode_json
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import EvictingPool
@@ -67,7 +67,7 @@ async def send_request(token: JoinToken, request: JsonObject) -> JsonObject:
     if "retry" in reply:
         raise IssuerUnavailable(f"{token.issuer} cannot accept the join yet: {reply['retry']}")
     if "error" in reply:
-        raise UserError(reply["error"])
+        raise UserError(reply["error"], fix="")
     return reply
 
 
@@ -86,7 +86,10 @@ async def call_join_listener(
             await writer.start_tls(_client_context(), ssl_handshake_timeout=REQUEST_TIMEOUT_SECONDS)
             certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
             if fingerprint not in (None, certificate_fingerprint(certificate)):
-                raise UserError(f"the array at {address} is not the one that issued this token")
+                raise UserError(
+                    f"the array at {address} is not the one that issued this token",
+                    fix="check that no other array uses that address, or get a new token with pairvol site token",
+                )
             writer.write(_encode(request))
             return await _read_message(reader), certificate
     finally:
@@ -306,7 +309,7 @@ def _measure(path: str) -> int:
     except FileNotFoundError:
         return 0
     except OSError as error:
-        raise UserError(f"--file {path}: {error.strerror}") from None
+        raise UserError(f"--file {path}: {error.strerror}", fix=fix_for_file(error)) from None
 
 
 def record_joined(directory: SiteDirectory, token: JoinToken) -> SetupRecord:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec import field
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_file
 from storage_model.formats import Stored, encode_json
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.locations import LOCK_FILE
@@ -198,7 +198,7 @@ def read_file(path: str | Path) -> bytes:
     try:
         return Path(path).read_bytes()
     except OSError as error:
-        raise UserError(f"{path}: {error.strerror}") from None
+        raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
 
 
 def peer_serial_of(serial: str) -> str:

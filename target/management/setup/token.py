@@ -117,7 +117,12 @@ class WitnessToken:
 
 def renewal_hint(issuer: str, peer: str) -> str:
     """Return the instruction for getting a new token. ``peer`` is the issuer's second site, or "" if it has none."""
-    return f"for a new token, run at {issuer}: {f'pairvol site replace {peer}' if peer else 'pairvol site token'}"
+    if not peer:
+        return f"for a new token, run at {issuer}: pairvol site token"
+    return (
+        f"{issuer} already has its second site, {peer}, and cannot have a third; run pairvol serve at {peer};"
+        f" only if {peer} is lost, get a new token at {issuer} with pairvol site replace {peer}"
+    )
 
 
 def certificate_fingerprint(der: bytes) -> bytes:

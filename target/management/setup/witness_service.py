@@ -18,6 +18,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.formats import Stored, Uint16
 from storage_model.options.address import Address, is_loopback, peer_address
+from storage_model.process.locations import WITNESS_IDENTITY_FILE
 from storage_model.process.service import sd_notify
 from storage_model.process.tcp import log_accept_failures
 from target.management.setup.options import WITNESS_PORT
@@ -31,7 +32,6 @@ from target.state.state_directory import check_is_private
 
 log = logging.getLogger("pairvol.witness")
 
-IDENTITY_FILE = "identity.pem"
 IDENTITY_POLL_SECONDS = 0.5
 _HOST_NAME = re.compile(r"([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.){0,8}[a-z]([a-z0-9-]{0,61}[a-z0-9])?")
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
@@ -70,7 +70,7 @@ class WitnessDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._files = SiteDirectory(path)
-        self._identity_path = path / SECRETS_DIRECTORY / IDENTITY_FILE
+        self._identity_path = path / SECRETS_DIRECTORY / WITNESS_IDENTITY_FILE
 
     def prepare(self, host: str | None = None, port: int | None = None, listen: str | None = None) -> WitnessToken:
         """Create the directory if needed, and return the token. None selects the stored setting, or else the default.
@@ -133,7 +133,7 @@ class WitnessDirectory:
 
     def _load(self) -> _Identity | None:
         try:
-            data = self._files.read_secret(IDENTITY_FILE)
+            data = self._files.read_secret(WITNESS_IDENTITY_FILE)
         except UserError as error:
             raise error.followed_by("run the command as the user of the witness, or with sudo") from None
         if data is None:
@@ -157,7 +157,7 @@ class WitnessDirectory:
         return identity
 
     def _save(self, identity: _Identity) -> None:
-        self._files.write_secret(IDENTITY_FILE, f"{identity.settings.encode()}\n{identity.pem}".encode())
+        self._files.write_secret(WITNESS_IDENTITY_FILE, f"{identity.settings.encode()}\n{identity.pem}".encode())
 
     def _damage(self) -> UserError:
         fix = "delete it, run pairvol witness serve --address IP, and give the new token to pairvol witness set"
@@ -188,7 +188,7 @@ async def serve_insecurely(path: Path, host: str, port: int) -> None:
         raise UserError(
             f"--insecure: any client of {host} could decide a tiebreak", fix="omit it, or use --address 127.0.0.1"
         )
-    if SiteDirectory(path).read_secret(IDENTITY_FILE) is not None:
+    if SiteDirectory(path).read_secret(WITNESS_IDENTITY_FILE) is not None:
         raise UserError(
             f"--insecure: {path} belongs to a witness with a token", fix="omit it, or choose another --state-dir"
         )

@@ -134,14 +134,14 @@ def _parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
         (stores[1:], f"{' and '.join(stores)} are different backing stores; give only one"),
         (
             (is_existing or paths) and not context.is_local,
-            "--file, --peer-file, --nbd and --rbd work only on the array's machine",
+            "--file, --peer-file, --nbd and --rbd work only on the array's machine; run the command there",
         ),
         (not all(map(os.path.isabs, paths)), "--peer-file must be an absolute path"),
         (values.get("write_protected") and not is_existing, "--write-protected requires --file, --nbd or --rbd"),
         (values.get("memory") and request.size is None, f"--memory requires SIZE, such as {_EXAMPLE_SIZE}"),
     ):
         if is_invalid:
-            raise UserError(message)
+            raise UserError(message, fix="")
     if request.file is not None or not stores:
         values["file"] = request.file or f"{request.name}.img"
     return read_table(VolumeConfig, values, Origin(option_names=options))
@@ -151,8 +151,14 @@ def _parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSe
     """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
     mode, lun, needs_pair = request.mode, request.lun, request.group or request.peer_file
     for is_invalid, message in (
-        (request.fence is not None and mode is not Mode.REPLICATED, "--fence requires --active-passive"),
-        (mode is Mode.LOCAL and needs_pair, "--group and --peer-file require --active-active or --active-passive"),
+        (
+            request.fence is not None and mode is not Mode.REPLICATED,
+            "--fence requires --active-passive; use that mode, or omit --fence",
+        ),
+        (
+            mode is Mode.LOCAL and needs_pair,
+            "--group and --peer-file require --active-active or --active-passive; add one",
+        ),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
         (request.wwid is not None and request.file is None, "--wwid requires --file, which has the disk's data"),
         (
@@ -161,7 +167,7 @@ def _parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSe
         ),
     ):
         if is_invalid:
-            raise UserError(message)
+            raise UserError(message, fix="")
     if mode is not Mode.LOCAL and wanted.online_pairing_obstacle:
         problem = f"volume {request.name} cannot be replicated: it {wanted.online_pairing_obstacle}"
         raise UserError(problem, fix="omit that option, or add it with --local")
@@ -579,7 +585,10 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
     wait = Wait(context)
     while True:
         if (control := open_volume(context, result.name).control) is None:
-            raise UserError(f"volume {result.name} has been removed or unpaired by another command")
+            raise UserError(
+                f"volume {result.name} has been removed or unpaired by another command",
+                fix="see pairvol events, and repeat the command if necessary",
+            )
         replica = control.replica
         warning, patience_seconds = _assess(context, replica)
         is_copying = replica.state is PairState.COPY and replica.is_connected

@@ -159,7 +159,7 @@ async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size
         if control is None or min(local.served_bytes, peer.served_bytes) >= size_bytes:
             return
         if (problem := local.problem or peer.problem) and clock() > retried_at:
-            raise UserError(f"{pending}: {problem}")
+            raise UserError(f"{pending}: {problem}", fix="remove the cause, and repeat the command")
         is_progressing = local.is_progressing and peer.is_progressing
         if not is_progressing and wait.idle_seconds > SUSPENDED_TIMEOUT_SECONDS:
             raise UserError(f"{pending}: pair {pair} grows after its resync", fix="see pairvol health")

@@ -172,7 +172,10 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
     if name in pairs:
         return volumes[pairs[name].volume], pairs[name]
     if name in volumes:
-        raise UserError(f"volume {name} is not replicated, so it has no second copy to rebuild from")
+        raise UserError(
+            f"volume {name} is not replicated, so it has no second copy to rebuild from",
+            fix=f"replicate it first with pairvol volume set {name} --active-passive",
+        )
     raise UserError(
         f"{config.site_name} has no volume {name[:80]!r}{suggest_name(name, (each.name for each in config.volumes))}"
     )

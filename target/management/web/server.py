@@ -13,7 +13,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, fix_for_listening
 from storage_model.options.address import Address, split_address
 from storage_model.options.secret import Secret
 from storage_model.process.tcp import listen_http
@@ -89,7 +89,10 @@ class WebServer:
             self._listener = await listen_http(self._runner.server, *address)
         except OSError as error:
             await self.stop()
-            raise UserError(f"web UI at {address} (http.listen, --http): cannot listen: {error.strerror}") from None
+            raise UserError(
+                f"web UI at {address} (http.listen, --http): cannot listen: {error.strerror}",
+                fix=fix_for_listening(error),
+            ) from None
         host, port = self._listener.sockets[0].getsockname()[:2]
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
         self._tasks.add(asyncio.create_task(self._sample_load_forever()))

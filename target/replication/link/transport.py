@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from storage_model.errors import RemoteProtocolError, UserError
+from storage_model.errors import RemoteProtocolError, UserError, fix_for_listening
 from storage_model.options.address import format_address, is_loopback
 from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
@@ -275,7 +275,9 @@ class LinkTransport:
                 start_serving=False,
             )
         except OSError as error:
-            raise UserError(f"remote_copy.listen {listen[0]}:{listen[1]}: {error.strerror}") from None
+            raise UserError(
+                f"remote_copy.listen {listen[0]}:{listen[1]}: {error.strerror}", fix=fix_for_listening(error)
+            ) from None
         self._bound_address = listen
         disable_loopback_pacing(self._server)
 

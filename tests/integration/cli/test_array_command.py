@@ -284,7 +284,7 @@ def test_full_standard_output_is_a_user_error() -> None:
     with open("/dev/full", "w") as full:
         arguments = [sys.executable, "-m", "target", "serve", *ANY, "--volume", "1MiB"]
         result = subprocess.run(arguments, stdout=full, stderr=subprocess.PIPE, text=True, timeout=20)
-    assert result.stderr == "pairvol: standard output: No space left on device\n"
+    assert result.stderr == "pairvol: standard output: No space left on device; redirect it to a writable file\n"
     assert result.returncode == 2
 
 

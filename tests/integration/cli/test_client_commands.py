@@ -116,7 +116,7 @@ async def test_cci_command_names_options_and_exit_statuses(tmp_path: Path) -> No
         assert (status, error) == (
             228,
             "pairvol: create data0: 228 invalid state: the volume is already paired;"
-            " no pair of the group was changed\n",
+            " no pair of the group was changed; to resume replication, run pairvol pair resync data0\n",
         )
         assert (await cli(a, "cci", "pairsplit", "-g", "g", "-S"))[0] == 0
         assert (await cli(a, "cci", "pairvolchk", "-g", "g", "-ss"))[0] == 11
@@ -293,7 +293,8 @@ async def test_symlink_name_selects_the_verb_and_watch_follows_until_sigint(tmp_
 async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
         assert (await cli(arrays.a.port, "cci", "pairsplit", "nope"))[::2] == (
-            2, "pairvol: no volume or group nope (replicated volumes: data0)\n",
+            2, "pairvol: no volume or group nope (replicated volumes: data0);"
+            " give a name that pairvol status lists under VOLUME or GROUP\n",
         )  # fmt: skip
         status, output, _ = await cli(arrays.a.port, "cci", "pairdisplay")
         assert output.splitlines()[3] == "(R) lines are inferred by array 30095; use --peer to query the peer"
@@ -318,7 +319,10 @@ async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
         )  # fmt: skip
         unreachable = f"iscsi://127.0.0.1:{free_port()}"
         _, _, error = await cli(arrays.a.port, "cci", "pairdisplay", "--peer", unreachable)
-        assert error == f"pairvol: cannot connect to {unreachable.removeprefix('iscsi://')}: Connection refused\n"
+        assert error == (
+            f"pairvol: cannot connect to {unreachable.removeprefix('iscsi://')}: Connection refused;"
+            " check that the array is running, and give the address and port of its iSCSI portal\n"
+        )
         assert (await cli(arrays.a.port, "cci", "pairsplit", "-S", "data0", "--force"))[0] == 0
         status, _, error = await cli(arrays.a.port, "cci", "paircreate", "data0")
         assert status == 221

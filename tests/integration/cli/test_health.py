@@ -132,5 +132,6 @@ async def test_unreachable_array_is_exit_status_2_with_one_line() -> None:
     assert await cli(port, "health") == (
         2,
         "",
-        f"pairvol: cannot connect to 127.0.0.1:{port}: Connection refused\n",
+        f"pairvol: cannot connect to 127.0.0.1:{port}: Connection refused; check that the array is running,"
+        " and give the address and port of its iSCSI portal\n",
     )

@@ -97,6 +97,9 @@ async def test_life_cycle_of_a_host(sites: Sites) -> None:
 
     await manage(b.state, "host remove", name=NODE, force=True)
     assert (await manage(b.state, "host remove", name=NODE))["sites"] == []
+    for unknown in (f"{NODE}-typo", "node"):
+        with pytest.raises(UserError, match=f"there is no host {unknown}[;:] "):
+            await manage(b.state, "host remove", name=unknown)
     for array, session in zip((a, b), sessions, strict=True):
         session.close()
         assert [file.name for file in (array.state / "secrets").iterdir()] == ["catalog.json"]

@@ -67,7 +67,7 @@ async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp
     await paris.join(text)
     assert SiteDirectory(paris.state).read_all()["site"] == moved
     for used in (text, spare):
-        with pytest.raises(UserError, match=r"already been used; .* at berlin: pairvol site replace paris$"):
+        with pytest.raises(UserError, match=r"already been used; .* only if paris is lost, .* site replace paris$"):
             await rome.join(used)
     stored = [b"".join(file.read_bytes() for file in site.state.glob("secrets/*")) for site in (berlin, paris)]
     assert not any(secret.encode() in each for each in stored for secret in (text, token.secret.hex()))

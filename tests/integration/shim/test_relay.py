@@ -147,7 +147,7 @@ async def test_invalid_arguments_give_a_one_line_error(tmp_path: Path) -> None:
             in_use = ["--array", f"127.0.0.1:{port}", "--listen", f"127.0.0.1:{unused_port}"]
             assert await run(*command, *in_use) == (
                 2,
-                f"pairvol: --listen 127.0.0.1:{unused_port}: Address already in use\n",
+                f"pairvol: --listen 127.0.0.1:{unused_port}: Address already in use; choose another address or port\n",
             )
     status, output = await run(*command, "--array", f"127.0.0.1:{unused_port}", "--listen", "127.0.0.1:0")
     assert status == 2

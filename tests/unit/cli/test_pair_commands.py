@@ -631,7 +631,9 @@ def test_negative_or_non_finite_duration_is_rejected(
     arguments: str, status: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(arguments.split()) == status
-    assert "is not a number of seconds, 0 or more (usage: pairvol " in capsys.readouterr().err
+    assert (
+        "is not a number of seconds, 0 or more; give one without a unit, such as 30 (usage: " in capsys.readouterr().err
+    )
 
 
 @pytest.mark.parametrize(("tag", "port"), [("", 1), (",t,0x2", 2), (",t,0x00fF", 255)])

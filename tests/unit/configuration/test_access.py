@@ -222,7 +222,7 @@ def test_secret_from_a_file(secret_file: Path) -> None:
 def test_secret_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOST_SECRET", "correct horse battery")
     assert read_secret(SecretSource(variable="HOST_SECRET")) == Secret(b"correct horse battery")
-    with pytest.raises(UserError, match=r"^a: environment variable HOST_SECRETS is not set$"):
+    with pytest.raises(UserError, match=r"^a: environment variable HOST_SECRETS is not set; export HOST_SECRETS "):
         read_secret(SecretSource(variable="HOST_SECRETS", key_label="a"))
 
 
@@ -237,7 +237,7 @@ def test_secret_file_accessible_to_other_users_is_rejected(secret_file: Path, mo
 
 
 def test_missing_secret_file_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"^a\.toml: key: .*/nothing: No such file or directory$"):
+    with pytest.raises(UserError, match=r"^a\.toml: key: .*/nothing: No such file or directory; correct the path"):
         read_secret(source(tmp_path / "nothing"))
 
 
@@ -246,7 +246,7 @@ def test_directory_or_fifo_as_secret_file_is_rejected(tmp_path: Path) -> None:
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo, 0o600)
     for path in (tmp_path, fifo):
-        with pytest.raises(UserError, match=r"is not a regular file$"):
+        with pytest.raises(UserError, match=r"is not a regular file; name a file"):
             read_secret(source(path))
 
 

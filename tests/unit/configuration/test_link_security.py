@@ -35,11 +35,13 @@ def test_link_has_no_tls_by_default() -> None:
     [
         (
             {"certificate_file": "a.pem", "private_key_file": "a.key"},
-            "remote_copy.ca_file is missing: TLS needs certificate_file, private_key_file, ca_file",
+            "remote_copy.ca_file is missing: TLS needs certificate_file, private_key_file, ca_file; "
+            "set all of them, or none",
         ),
         (
             {"ca_file": "ca.pem"},
-            "remote_copy.certificate_file is missing: TLS needs certificate_file, private_key_file, ca_file",
+            "remote_copy.certificate_file is missing: TLS needs certificate_file, private_key_file, ca_file; "
+            "set all of them, or none",
         ),
     ],
 )

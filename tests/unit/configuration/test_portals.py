@@ -66,13 +66,16 @@ def test_port_0_is_not_a_duplicate_address() -> None:
     [
         ("tag = 7", "tag = 0", "f.toml: portal_groups[0].tag = 0 must be 1 to 65535"),
         ("tag = 7", "tag = 65536", "f.toml: portal_groups[0].tag = 65536 must be 1 to 65535"),
-        ("tag = 7\n", "", "f.toml: portal_groups[0].tag is missing"),
-        ("tag = 1\n", "tag = 7\nportals = ['h:1']\n", "f.toml: portal_groups[1].tag = 7 is used twice"),
+        ("tag = 7\n", "",
+         "f.toml: portal_groups[0].tag is missing; add it; pairvol config example site-a prints a complete file"),
+        ("tag = 1\n", "tag = 7\nportals = ['h:1']\n",
+         "f.toml: portal_groups[1].tag = 7 is used twice; change one of them"),
         ("tag = 1\n", "tag = 1\nportals = ['h:1']\n",
          "f.toml: portal_groups[1].portals: set the portals of group 1 in array.portals instead"),
         ("tag = 1\n", "tag = 2\n", "f.toml: portal_groups[1].portals must name 1 to 64 addresses"),
         ('"127.0.0.1:3270"', '"127.0.0.1:3260"',
-         "f.toml: portal_groups[0].portals: '127.0.0.1:3260' belongs to portal group 1 already"),
+         "f.toml: portal_groups[0].portals: '127.0.0.1:3260' belongs to portal group 1 already;"
+         " " 'choose another address or port'),
         ('"127.0.0.1:3270"', '"127.0.0.1"', "f.toml: portal_groups[0].portals: '127.0.0.1' is not an address"
          " (host:port, such as 127.0.0.1:3260 or [::1]:3260)"),
         ('"standby"', '"offline"', "f.toml: portal_groups[0].alua = 'offline' must be one of active/optimized,"
@@ -81,9 +84,11 @@ def test_port_0_is_not_a_duplicate_address() -> None:
         ('"[2001:db8::1]:3260"', '"h:0"',
          "f.toml: portal_groups[0].redirect = 'h:0': initiators cannot connect to port 0; give the actual port"),
         ('"[2001:db8::1]:3260"', '"[::1]:3270"',
-         "f.toml: portal_groups[0].redirect = '[::1]:3270' is a portal of the group itself"),
+         "f.toml: portal_groups[0].redirect = '[::1]:3270' is a portal of the group itself;"
+         " " 'give a portal of another group'),
         ('alua = "active/non-optimized"', 'redirect = "127.0.0.1:3260"',
-         "f.toml: portal_groups[1].redirect = '127.0.0.1:3260' is a portal of the group itself"),
+         "f.toml: portal_groups[1].redirect = '127.0.0.1:3260' is a portal of the group itself;"
+         " " 'give a portal of another group'),
         ('"203.0.113.5:3260"', '"0.0.0.0:3260"', "f.toml: portal_groups[1].advertise = '0.0.0.0:3260':"
          " wildcard address; give the address that initiators connect to"),
         ('"203.0.113.5:3260"', '["203.0.113.5:0"]',

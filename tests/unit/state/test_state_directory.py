@@ -85,5 +85,5 @@ def test_symlinked_world_writable_or_foreign_lock_file_is_rejected(
 
 def test_path_that_is_not_a_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    assert refusal(tmp_path / "file").endswith(": not a directory")
-    assert refusal(tmp_path / "file" / "below").endswith(": not a directory")
+    assert refusal(tmp_path / "file").endswith(": not a directory; choose another with --state-dir")
+    assert refusal(tmp_path / "file" / "below").endswith(": not a directory; choose another with --state-dir")

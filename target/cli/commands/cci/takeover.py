@@ -92,7 +92,10 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
         )
         confirmation = sys.stdin.readline().strip()
     if confirmation != name:
-        raise UserError(f"takeover --force is not confirmed: {confirmation!r} is not {name}; nothing was changed")
+        raise UserError(
+            f"takeover --force is not confirmed: {confirmation!r} is not {name}; nothing was changed",
+            fix=f"repeat it with --yes-i-know {name}",
+        )
 
 
 async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:

@@ -56,7 +56,7 @@ def test_only_one_trailing_newline_is_stripped() -> None:
 @pytest.mark.parametrize("length", [0, 1, 11, 256, 257])
 def test_secret_outside_12_to_255_bytes_is_rejected(length: int) -> None:
     """RFC 7143 §9.2.1 requires at least 96 bits."""
-    with pytest.raises(UserError, match=rf"^a\.toml: key: .*12 to 255 bytes.*has {length}$") as raised:
+    with pytest.raises(UserError, match=rf"^a\.toml: key: .*12 to 255 bytes.*has {length}; openssl rand") as raised:
         make_secret(b"s" * length, "a.toml: key")
     assert "ssss" not in str(raised.value)
 

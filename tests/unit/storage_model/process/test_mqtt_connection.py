@@ -53,7 +53,10 @@ def test_bad_password_source_is_rejected_and_remote_plaintext_warns(
 
 def test_bad_certificate_or_key_file_is_rejected(tmp_path: Path) -> None:
     no_pem = write(tmp_path / "no.pem", b"x")
-    assert refusal("mqtts://h", ca_file="nowhere") == "--broker-ca-file: nowhere: No such file or directory"
+    assert (
+        refusal("mqtts://h", ca_file="nowhere")
+        == "--broker-ca-file: nowhere: No such file or directory; name a readable file in PEM format"
+    )
     assert refusal("mqtts://h", ca_file=no_pem).startswith(f"--broker-ca-file: {no_pem}: NO_CERT")
     files = Authority(tmp_path).issue("own", None)
     own, locked = str(files.certificate), files.private_key
