@@ -45,7 +45,8 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
             await arrays.create()
             await until_health(paris.port, 0, "^HEALTHY")
             _, output, _ = await cli(paris.port, "status")
-            assert re.search(r"^db +0 +4.0 MiB +active/active +shop +paris, berlin +in sync", output, re.MULTILINE)
+            row = r"^db +0 +4.0 MiB +[\d.]+ \w*B +active/active +shop +berlin +paris, berlin +in sync"
+            assert re.search(row, output, re.MULTILINE), output
 
             await witness.kill()
             await until_health(paris.port, 1, "^AT RISK", r"witness +127.0.0.1:\d+ .* since ", "seen from berlin")

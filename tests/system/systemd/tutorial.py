@@ -77,8 +77,9 @@ class Reader:
         print(f"{name}$ {command}    # {time.monotonic() - started:.0f} s\n{result.stdout}{result.stderr}", end="")
         assert result.returncode == ("AT RISK" in shown)
         lines = map(masked, result.stdout.splitlines())
-        for expected in filter(None, (masked(line.partition("…")[0]) for line in shown.splitlines())):
-            if not any(line.startswith(expected) for line in lines):
+        for expected in filter(None, (masked(line.rstrip("…")) for line in shown.splitlines())):
+            pattern = ".*".join(map(re.escape, expected.split("…")))
+            if not any(re.match(pattern, line) for line in lines):
                 self.mismatches.append(f"{command} did not print: {expected}")
 
 
