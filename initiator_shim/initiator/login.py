@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from initiator_shim.initiator.chap import ChapCredentials, InitiatorChap, RandomBytes
 from initiator_shim.initiator.session_errors import LoginRedirected, LoginRefused, TargetNotTrusted
 from storage_model.errors import RemoteProtocolError
+from storage_model.formats import FrozenStruct
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_codes import LoginStatus, RejectReason, Stage
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu
@@ -30,8 +31,7 @@ _MAX_EXCHANGES = 32  # guards against a target that never completes the login
 _MAX_TEXT_BYTES = 65536
 
 
-@dataclass(frozen=True, slots=True)
-class SessionParameters:
+class SessionParameters(FrozenStruct, frozen=True):
     """The parameters to request at login. A ``target_name`` of None selects a discovery session. Lengths are in bytes.
 
     ``chap`` is used if the target asks for CHAP; if it includes a target secret, mutual CHAP is mandatory.

@@ -5,13 +5,13 @@ from dataclasses import dataclass, field
 from initiator_shim.initiator.login import NegotiatedParameters
 from initiator_shim.initiator.session_errors import SessionError
 from storage_model.errors import RemoteProtocolError
+from storage_model.formats import FrozenStruct
 from storage_model.standards.iscsi_codes import RejectReason
 from storage_model.standards.iscsi_pdu import DataInPdu, ScsiCommandPdu
 from storage_model.volume import Buffer
 
 
-@dataclass(frozen=True, slots=True)
-class ScsiOutcome:
+class ScsiOutcome(FrozenStruct, frozen=True):
     """The result of a SCSI command.
 
     ``status`` is the SAM-5 status code, ``sense`` the sense data (empty if there is none), and ``data_in`` the received
@@ -24,15 +24,13 @@ class ScsiOutcome:
     residual: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class LoggedIn:
+class LoggedIn(FrozenStruct, frozen=True):
     """The session is in the full-feature phase."""
 
     negotiated: NegotiatedParameters
 
 
-@dataclass(frozen=True, slots=True)
-class Completed:
+class Completed(FrozenStruct, frozen=True):
     """The request with this ITT completed.
 
     ``result`` is a ScsiOutcome, a task management or logout response code, text pairs, or None for a ping.
@@ -42,16 +40,14 @@ class Completed:
     result: ScsiOutcome | int | list[tuple[str, str]] | None
 
 
-@dataclass(frozen=True, slots=True)
-class Failed:
+class Failed(FrozenStruct, frozen=True):
     """The request with this ITT failed without a result."""
 
     itt: int
     error: SessionError
 
 
-@dataclass(frozen=True, slots=True)
-class Ended:
+class Ended(FrozenStruct, frozen=True):
     """The session has ended. A Failed event for each pending request precedes this event."""
 
     error: SessionError

@@ -5,10 +5,10 @@ hosts may log in at once after a power failure and the layouts took a third of t
 defines the command and data PDUs and re-exports the classes of this module.
 """
 
-from dataclasses import dataclass, fields
 from struct import Struct
 from typing import Any, ClassVar, Self
 
+from storage_model.formats import FrozenStruct
 from storage_model.standards.iscsi_codes import NO_LUN, RESERVED_TAG, Opcode
 from storage_model.standards.iscsi_layout import LAYOUTS
 from storage_model.volume import Buffer
@@ -23,14 +23,13 @@ _LOGOUT_REQUEST = Struct(">BB14xIH2xII16x")
 _LOGOUT_RESPONSE = Struct(">BBB13xI4xIII4xHH4x")
 
 
-class LayoutPdu:
+class LayoutPdu(FrozenStruct, frozen=True):
     """Base class of rarely used PDUs, which are encoded and decoded by their ``construct`` layout."""
 
-    __slots__: tuple[str, ...] = ()
     opcode: ClassVar[Opcode]
 
     def encode_bhs(self) -> bytes:
-        values: dict[str, Any] = {name: getattr(self, name) for name in self.__slots__}
+        values: dict[str, Any] = {name: getattr(self, name) for name in self.__struct_fields__}
         values["total_ahs_length"] = len(values.get("ahs", b"")) // 4
         values["data_segment_length"] = len(values.get("data", b""))
         return bytes(LAYOUTS[self.opcode].build(values))
@@ -39,11 +38,10 @@ class LayoutPdu:
     def decode(cls, bhs: bytes, ahs: bytes, data: Buffer) -> Self:
         values = LAYOUTS[cls.opcode].parse(bhs)
         values["ahs"], values["data"] = ahs, data
-        return cls(**{field.name: values[field.name] for field in fields(cls)})  # type: ignore[arg-type]
+        return cls(**{name: values[name] for name in cls.__struct_fields__})
 
 
-@dataclass(frozen=True, slots=True)
-class TaskManagementRequestPdu(LayoutPdu):
+class TaskManagementRequestPdu(LayoutPdu, frozen=True):
     """Task Management Function Request PDU (§11.5)."""
 
     opcode: ClassVar[Opcode] = Opcode.TASK_MANAGEMENT_REQUEST
@@ -58,8 +56,7 @@ class TaskManagementRequestPdu(LayoutPdu):
     exp_data_sn: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class TaskManagementResponsePdu(LayoutPdu):
+class TaskManagementResponsePdu(LayoutPdu, frozen=True):
     """Task Management Function Response PDU (§11.6)."""
 
     opcode: ClassVar[Opcode] = Opcode.TASK_MANAGEMENT_RESPONSE
@@ -70,8 +67,7 @@ class TaskManagementResponsePdu(LayoutPdu):
     max_cmd_sn: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class LoginRequestPdu:
+class LoginRequestPdu(FrozenStruct, frozen=True):
     """Login Request PDU (§11.12). ``csg`` and ``nsg`` are :class:`Stage` values; ``isid`` has six bytes."""
 
     opcode: ClassVar[Opcode] = Opcode.LOGIN_REQUEST
@@ -107,8 +103,7 @@ class LoginRequestPdu:
         )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class LoginResponsePdu:
+class LoginResponsePdu(FrozenStruct, frozen=True):
     """Login Response PDU (§11.13). ``status`` is a :class:`LoginStatus`."""
 
     opcode: ClassVar[Opcode] = Opcode.LOGIN_RESPONSE
@@ -144,8 +139,7 @@ class LoginResponsePdu:
         )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class TextRequestPdu:
+class TextRequestPdu(FrozenStruct, frozen=True):
     """Text Request PDU (§11.10)."""
 
     opcode: ClassVar[Opcode] = Opcode.TEXT_REQUEST
@@ -174,8 +168,7 @@ class TextRequestPdu:
         )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class TextResponsePdu:
+class TextResponsePdu(FrozenStruct, frozen=True):
     """Text Response PDU (§11.11)."""
 
     opcode: ClassVar[Opcode] = Opcode.TEXT_RESPONSE
@@ -201,8 +194,7 @@ class TextResponsePdu:
         return cls(bool(flags & _FIRST), bool(flags & _SECOND), lun, itt, ttt, stat_sn, exp_cmd_sn, max_cmd_sn, data)
 
 
-@dataclass(frozen=True, slots=True)
-class LogoutRequestPdu:
+class LogoutRequestPdu(FrozenStruct, frozen=True):
     """Logout Request PDU (§11.14). ``reason`` 0 closes the session, 1 the connection; 2 removes it for recovery."""
 
     opcode: ClassVar[Opcode] = Opcode.LOGOUT_REQUEST
@@ -225,8 +217,7 @@ class LogoutRequestPdu:
         return cls(bool(byte0 & _IMMEDIATE), flags & 0x7F, itt, cid, cmd_sn, exp_stat_sn)
 
 
-@dataclass(frozen=True, slots=True)
-class LogoutResponsePdu:
+class LogoutResponsePdu(FrozenStruct, frozen=True):
     """Logout Response PDU (§11.15). Times are in seconds."""
 
     opcode: ClassVar[Opcode] = Opcode.LOGOUT_RESPONSE
@@ -250,8 +241,7 @@ class LogoutResponsePdu:
         return cls(response, itt, stat_sn, exp_cmd_sn, max_cmd_sn, time2wait, time2retain)
 
 
-@dataclass(frozen=True, slots=True)
-class SnackRequestPdu(LayoutPdu):
+class SnackRequestPdu(LayoutPdu, frozen=True):
     """SNACK Request PDU (§11.16)."""
 
     opcode: ClassVar[Opcode] = Opcode.SNACK_REQUEST
@@ -264,8 +254,7 @@ class SnackRequestPdu(LayoutPdu):
     run_length: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class AsyncMessagePdu(LayoutPdu):
+class AsyncMessagePdu(LayoutPdu, frozen=True):
     """Asynchronous Message PDU (§11.9)."""
 
     opcode: ClassVar[Opcode] = Opcode.ASYNC_MESSAGE
@@ -282,8 +271,7 @@ class AsyncMessagePdu(LayoutPdu):
     data: Buffer = b""
 
 
-@dataclass(frozen=True, slots=True)
-class RejectPdu(LayoutPdu):
+class RejectPdu(LayoutPdu, frozen=True):
     """Reject PDU (§11.17). ``data`` is the BHS of the rejected PDU."""
 
     opcode: ClassVar[Opcode] = Opcode.REJECT

@@ -1,4 +1,4 @@
-"""iSCSI PDUs: one frozen dataclass each, fields named as in RFC 7143 §11.
+"""iSCSI PDUs: one immutable class each, fields named as in RFC 7143 §11.
 
 ``encode_bhs()`` gives the 48-byte Basic Header Segment, with DataSegmentLength and TotalAHSLength taken from ``data``
 and ``ahs``; ``decode(bhs, ahs, data)`` is its inverse. Numbers are plain integers, ``lun`` is the 8-byte field,
@@ -6,10 +6,10 @@ lengths and offsets are bytes. PDUs on the hot path use ``struct``; the others a
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import ClassVar, Self, TypeAlias
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.formats import FrozenStruct
 from storage_model.standards.iscsi_bhs import (
     HEADER,
     IMMEDIATE,
@@ -89,8 +89,7 @@ def _lengths(ahs: bytes, data: Buffer) -> int:
     return len(ahs) << 22 | len(data)
 
 
-@dataclass(frozen=True, slots=True)
-class NopOutPdu:
+class NopOutPdu(FrozenStruct, frozen=True):
     """NOP-Out PDU (§11.18)."""
 
     opcode: ClassVar[Opcode] = Opcode.NOP_OUT
@@ -114,8 +113,7 @@ class NopOutPdu:
         return cls(bool(byte0 & IMMEDIATE), lun, itt, ttt, cmd_sn, exp_stat_sn, data)
 
 
-@dataclass(frozen=True, slots=True)
-class NopInPdu:
+class NopInPdu(FrozenStruct, frozen=True):
     """NOP-In PDU (§11.19)."""
 
     opcode: ClassVar[Opcode] = Opcode.NOP_IN
@@ -139,8 +137,7 @@ class NopInPdu:
         return cls(lun, itt, ttt, stat_sn, exp_cmd_sn, max_cmd_sn, data)
 
 
-@dataclass(frozen=True, slots=True)
-class ScsiCommandPdu:
+class ScsiCommandPdu(FrozenStruct, frozen=True):
     """SCSI Command PDU (§11.3). ``data`` is immediate data; ``ahs`` may hold a long CDB or a bidirectional length."""
 
     opcode: ClassVar[Opcode] = Opcode.SCSI_COMMAND
@@ -175,8 +172,7 @@ class ScsiCommandPdu:
         )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class ScsiResponsePdu:
+class ScsiResponsePdu(FrozenStruct, frozen=True):
     """SCSI Response PDU (§11.4). ``data`` is empty or the output of :func:`sense_segment`."""
 
     opcode: ClassVar[Opcode] = Opcode.SCSI_RESPONSE
@@ -214,8 +210,7 @@ class ScsiResponsePdu:
         )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class DataOutPdu:
+class DataOutPdu(FrozenStruct, frozen=True):
     """SCSI Data-Out PDU (§11.7)."""
 
     opcode: ClassVar[Opcode] = Opcode.DATA_OUT
@@ -240,8 +235,7 @@ class DataOutPdu:
         return cls(bool(flags & 0x80), lun, itt, ttt, exp_stat_sn, data_sn, buffer_offset, data)
 
 
-@dataclass(frozen=True, slots=True)
-class DataInPdu:
+class DataInPdu(FrozenStruct, frozen=True):
     """SCSI Data-In PDU (§11.7). With ``status_present`` it also completes the task; only then is ``stat_sn`` valid."""
 
     opcode: ClassVar[Opcode] = Opcode.DATA_IN
@@ -279,8 +273,7 @@ class DataInPdu:
         )  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class R2TPdu:
+class R2TPdu(FrozenStruct, frozen=True):
     """Ready To Transfer PDU (§11.8)."""
 
     opcode: ClassVar[Opcode] = Opcode.R2T

@@ -53,7 +53,7 @@ class RawPdu:
 
 
 class EncodablePdu(Protocol):
-    """A PDU that can be encoded: a ``RawPdu`` or one of the dataclasses in ``iscsi_pdu``."""
+    """A PDU that can be encoded: a ``RawPdu`` or one of the classes in ``iscsi_pdu``."""
 
     def encode_bhs(self) -> bytes: ...
 

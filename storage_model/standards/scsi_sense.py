@@ -4,10 +4,10 @@ ASC and ASCQ are handled as one 16-bit number with the ASC in the high byte. The
 ``scsi_sense_codes`` and re-exported here.
 """
 
-from dataclasses import dataclass
 from struct import Struct
 
 from storage_model.errors import CheckCondition
+from storage_model.formats import FrozenStruct
 from storage_model.standards.scsi_sense_codes import AscAscq as AscAscq
 from storage_model.standards.scsi_sense_codes import SenseKey as SenseKey
 from storage_model.standards.scsi_sense_codes import format_sense as format_sense
@@ -34,8 +34,7 @@ _DESCRIPTOR_FORWARDED = Struct(">BBBB")  # SPC-4 table 41, before the sense data
 _DESCRIPTOR_SENSE_KEY_SPECIFIC = Struct(">BB2xBHx")  # SPC-4 table 35
 
 
-@dataclass(frozen=True, slots=True)
-class SegmentError:
+class SegmentError(FrozenStruct, frozen=True):
     """The extra sense information of COPY ABORTED: the failed segment, counted from 0 (SPC-4 6.4.3.3).
 
     ``status`` and ``sense`` are the response of the copy source or, with ``at_destination``, of the destination.
@@ -67,8 +66,7 @@ class CopyAborted(CheckCondition):
         self.segment = segment
 
 
-@dataclass(frozen=True, slots=True)
-class SenseData:
+class SenseData(FrozenStruct, frozen=True):
     """Decoded sense data, independent of its format. The fields match the arguments of ``CheckCondition``."""
 
     sense_key: int
