@@ -274,7 +274,7 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
         if error := (await _probe_link(context, session)).error:
             raise UserError(
                 f"a test connection failed, so the link was left as it is: {error}",
-                fix="check the address and the firewall, and that the peer is running",
+                fix=f"check the address and the firewall, and that {context.array.sites.peer} is running",
             )
         await context.present(
             Plan((f"close the connection to {session.site} and open a new one; hosts pause briefly",))
