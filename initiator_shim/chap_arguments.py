@@ -35,7 +35,9 @@ def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
     target = load_account("--mutual", args.mutual_user, args.mutual_secret_file, args.mutual_secret_env)
     if own is None:
         if target is not None:
-            raise UserError("--mutual-user requires --chap-user")
+            raise UserError(
+                "--mutual-user requires --chap-user", fix="add --chap-user with the name of the account, such as admin"
+            )
         return None
     try:
         return ChapCredentials(*own, *(target or (None, None)))

@@ -44,6 +44,15 @@ class UserError(PairvolError):
         return UserError(self.problem, fix="; ".join(filter(None, (self.fix, *remarks))))
 
 
+class UnknownName(UserError):
+    """This site has no volume ``name`` or, if ``snapshot`` is given, no such snapshot of it. The other site may."""
+
+    def __init__(self, problem: str, name: str, snapshot: str | None = None) -> None:
+        super().__init__(problem)
+        self.name = name
+        self.snapshot = snapshot
+
+
 class LocalProtocolError(PairvolError):
     """A bug: local code used a protocol state machine in a way that its current state does not allow."""
 

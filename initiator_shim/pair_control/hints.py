@@ -28,7 +28,10 @@ _HINTS_BY_VERB = {
     ),
     ("resync", Refusal.IS_S_VOL): "; run this on the P-VOL's array, {peer}, or swap roles with -swaps",
     ("resync", Refusal.IS_P_VOL): "; run this on the S-VOL's array, {peer}, or swap roles with -swapp --peer",
-    ("resync", Refusal.MIRRORING): "",
+    ("resync", Refusal.MIRRORING): (
+        "; there is nothing to copy. To change the primary site, run pairvol pair swap {name} --to SITE; to compare the"
+        " replicas, run pairvol volume verify {name}"
+    ),
     ("verify", Refusal.IS_S_VOL): "; run this at {peer}",
     ("takeover", Refusal.STALE): "; use --incomplete to promote it anyway",
     ("takeover", Refusal.PEER_REACHABLE): "; omit --force",
@@ -52,7 +55,9 @@ _DEFAULT_HINTS = {
     Refusal.STALE: "; to use it anyway, run pairvol pair resync {name} --from SITE --incomplete --force",
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
-    Refusal.IN_DOUBT: "; it is resolved when the link is back up",
+    Refusal.IN_DOUBT: "; it is resolved when the link is back up, so check the link, then retry",
+    Refusal.PEER_REACHABLE: "; to change the primary site, run pairvol pair swap {name}",
+    Refusal.GROUP_DIVIDED: "; pairvol status lists them; repeat the command for each, with --single",
     Refusal.NO_VOTE: "; check pairvol status, then retry",
     Refusal.NOT_ADMIN: "; run pairvol on the array's machine, or add admin = true to its [[access]] rule",
     Refusal.BUSY: "; retry",

@@ -5,6 +5,8 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import NamedTuple
 
+from storage_model.errors import UserError
+
 ISCSI_PORT = 3260
 """The default TCP port of an iSCSI target (RFC 7143 §13.8)."""
 
@@ -30,6 +32,8 @@ def split_address(text: str, default_port: int | None = None, *, brackets: bool 
 
     If ``brackets`` is true, an IPv6 address must be in brackets.
     """
+    if mistake := find_address_mistake(text):
+        raise ValueError(mistake)
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
         host, port = text, "" if default_port is None else str(default_port)
@@ -39,6 +43,29 @@ def split_address(text: str, default_port: int | None = None, *, brackets: bool 
     if not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535:
         raise ValueError("the port must be a number from 0 to 65535")
     return Address(bare, int(port))
+
+
+def find_address_mistake(text: str) -> str:
+    """Return why ``host`` or ``host:port`` is not worth a lookup, or "" if it may be valid."""
+    if scheme := re.match("[A-Za-z]+://", text):
+        return f"an address is not a URL, so omit {scheme[0]}"
+    if prefix := re.search("/[0-9.]+", text):
+        return f"an address has no prefix length, so omit {prefix[0]}"
+    if (numeric := re.fullmatch(r"([0-9]*\.[0-9.]*)(:[^:]*)?", text)) and peer_address(numeric[1]) is None:
+        return "an IPv4 address has four numbers from 0 to 255, without leading zeros"
+    return ""
+
+
+def parse_host(text: str, option: str, port_option: str) -> str:
+    """Return the host of an ``option`` that takes no port, without brackets. Raises UserError."""
+    host = text.removeprefix("[").removesuffix("]")
+    mistake = find_address_mistake(text)
+    if not mistake and (host.count(":") == 1 or "]:" in host):
+        mistake = f"a port is set with {port_option}"
+    if mistake or not is_host(host):
+        fix = "give an IP address or a host name without a port, such as 192.0.2.1"
+        raise UserError(f"{option} {text}: {mistake or 'not an address'}", fix=fix)
+    return host
 
 
 def is_host(text: str) -> bool:

@@ -81,7 +81,9 @@ def broker_from_arguments(options: Mapping[str, str | None]) -> Broker | None:
         return parse_broker(url, values)
     for key, value in values.items():
         if value is not None:
-            raise UserError(f"{broker_flag(key)} requires --broker")
+            raise UserError(
+                f"{broker_flag(key)} requires --broker", fix="add --broker with its URL, such as mqtts://192.0.2.9"
+            )
     return None
 
 

@@ -235,6 +235,14 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                     used_bytes |= await access_store(files[0].path, partial(_measure_files, files))
         self._used_bytes = used_bytes
 
+    async def measure_new_volume(self, name: str) -> None:
+        """Measure the file of one volume, unless :meth:`get_used_bytes` already has a value."""
+        store = None if (volume := self.get(name)) is None else volume.store
+        if isinstance(store, FileVolume) and not store.is_device and store not in self._used_bytes:
+            with suppress(StoreUnresponsive):
+                measured = await access_store(store.path, partial(_measure_files, [store]))
+                self._used_bytes |= measured
+
     def get_used_bytes(self, name: str) -> int | None:
         """Return the space that a volume occupies without its snapshots, or None if that is unknown.
 

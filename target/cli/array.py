@@ -227,7 +227,7 @@ def parse_fault_control(options: argparse.Namespace, config: ArrayConfig) -> Add
     if options.fault_control is None:
         return None
     if not config.allow_faults:
-        raise UserError("--fault-control requires --allow-faults")
+        raise UserError("--fault-control requires --allow-faults", fix="add --allow-faults")
     address = parse_address(options.fault_control, "--fault-control")
     if address.host != "localhost" and not is_loopback(address.host):
         raise UserError(

@@ -16,7 +16,13 @@ from pathlib import Path
 from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials, omit_chap_arguments
 from initiator_shim.config import UnitUrl, parse_unit_url
 from initiator_shim.initiator.command_executor import parse_sense
-from initiator_shim.initiator.session_errors import CommandTimeout, ConnectionFailed, SessionError, SessionLost
+from initiator_shim.initiator.session_errors import (
+    CommandTimeout,
+    ConnectionFailed,
+    LoginRefused,
+    SessionError,
+    SessionLost,
+)
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
@@ -26,10 +32,15 @@ from storage_model.pair.states import Refusal
 from storage_model.process.locations import ADMIN_SOCKET, LOCK_FILE, SYSTEM_STATE_DIR, default_state_dir, is_witness_dir
 from storage_model.protocol.management import FIND_ADMIN_SOCKET, ManagementRequest
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.volume import Buffer
 from target.cli.profile import FROM_PROFILE, Endpoint, find_profile, load_profile
 
 _DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
+_ACCOUNT_FIX = (
+    "run the command on the site's machine with -a STATE_DIR, which needs no account; or run pairvol config profile"
+    " there, save its output here as ~/.config/pairvol/NAME.toml, and use --profile NAME"
+)
 
 
 class SiteRule(Enum):
@@ -178,7 +189,9 @@ async def open_session(
             text = f"{endpoint.site}: {text}" if endpoint.site else text
             if session is None and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
                 raise _not_running(endpoint.url) from None
-            if session is None and args.array is None and endpoint.url == _DEFAULT_ARRAY_URL:
+            if isinstance(error, LoginRefused) and error.status == LoginStatus.AUTHENTICATION_FAILURE:
+                text += f"; {_ACCOUNT_FIX}"
+            elif session is None and args.array is None and endpoint.url == _DEFAULT_ARRAY_URL:
                 text += "; start pairvol serve, or select an array with -a STATE_DIR or -a iscsi://HOST"
             elif session is None and isinstance(error, SessionLost | CommandTimeout) and endpoint is endpoints[-1]:
                 text += "; check that the array is running, and give the address and port of its iSCSI portal"

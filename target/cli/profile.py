@@ -9,6 +9,7 @@ from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError, suggest_name
 from storage_model.options.secret import Secret, SecretSource, make_secret
+from storage_model.options.toml_errors import explain_toml_error
 from storage_model.process.secret_files import read_secret, read_secret_file
 
 FROM_PROFILE = "the profile's arrays"
@@ -40,15 +41,16 @@ def load_profile(path: Path) -> list[Endpoint]:
     """Return the arrays of a profile, in its order. Raises UserError, also if other users can read a secret."""
     import tomllib  # most commands use no profile, and would start 4 ms later
 
+    text = ""
     try:
         with path.open("rb") as file:
-            document = tomllib.loads(file.read(_MAX_PROFILE_BYTES).decode())
+            document = tomllib.loads(text := file.read(_MAX_PROFILE_BYTES).decode())
     except OSError as error:
         raise UserError(
             f"profile {path}: {error.strerror}", fix="pairvol config profile prints one on an array's machine"
         ) from None
     except (ValueError, RecursionError) as error:
-        raise UserError(f"profile {path}: not TOML: {error}", fix=_EXAMPLE_FIX) from None
+        raise explain_toml_error(error, text, f"profile {path}", _EXAMPLE_FIX) from None
     entries = document.pop("arrays", None)
     if not isinstance(entries, list) or not entries or not all(isinstance(entry, dict) for entry in entries):
         raise UserError(

@@ -18,6 +18,7 @@ from storage_model.health.report import Health
 from storage_model.management.command import Request
 from storage_model.management.configuration import HEALTH
 from storage_model.management.pair import PAIR_USAGE, PairUsage, UsageRequest
+from storage_model.management.volumes import VOLUME_LOCATE, VolumeLocateRequest
 from storage_model.pair.states import PairState
 from storage_model.protocol.array_report import ArrayReport, UnitReport
 from storage_model.protocol.pair_status import StatusFlag
@@ -99,7 +100,19 @@ async def find_selected(session: IscsiSession, args: argparse.Namespace) -> list
         if args.name in (unit.volume for unit in (await fetch_report(session, args)).units):
             fix = f"to replicate it, run pairvol volume set {args.name} --active-active or --active-passive"
             raise UserError(f"volume {args.name} is local", fix=fix) from None
+        if args.name is not None:
+            await _check_not_elsewhere(session, args.name, args)
         raise
+
+
+async def _check_not_elsewhere(session: IscsiSession, name: str, args: argparse.Namespace) -> None:
+    """Raise UserError if the volume exists only at the other site."""
+    try:
+        location = await call_array(session, VOLUME_LOCATE, VolumeLocateRequest(name), args.timeout_seconds)
+    except UserError:  # the array has no management commands for this session
+        return
+    if location.elsewhere:
+        raise UserError(location.elsewhere, fix="")
 
 
 async def find_shown(session: IscsiSession, args: argparse.Namespace) -> list[PairUnit]:
@@ -118,6 +131,7 @@ async def find_volume(session: IscsiSession, name: str, args: argparse.Namespace
     units = (await fetch_report(session, args)).units
     by_name = {str(unit.lun): unit for unit in units} | {unit.volume: unit for unit in units}
     if name not in by_name:
+        await _check_not_elsewhere(session, name, args)
         raise UserError(f"there is no volume {name}{suggest_name(name, (unit.volume for unit in units))}")
     return by_name[name]
 

@@ -120,7 +120,8 @@ class ChapConfig(Table, frozen=True, kw_only=True):
         if self.mutual_user is not None and self.chap_user is None:
             raise UserError(
                 f"{label('mutual_user')} requires {self.origin.spell('chap_user')}, because mutual CHAP is an extension"
-                " of one-way CHAP"
+                " of one-way CHAP",
+                fix="add that and its secret",
             )
 
 

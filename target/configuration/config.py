@@ -18,6 +18,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.broker import Broker
 from storage_model.options.sizes import format_exact_size, parse_size
+from storage_model.options.toml_errors import explain_toml_error
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
 from target.configuration.access import MAX_RULES, NO_AUTH, AccessConfig, ChapConfig, check_luns
@@ -241,9 +242,8 @@ def parse_toml(text: str, source: str) -> Document:
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # RecursionError: deep nesting; ValueError: also a huge integer
-        raise UserError(
-            f"{source}: not TOML: {error}", fix="correct that line; pairvol config example site-a prints a valid file"
-        ) from None
+        fix = "correct that line; pairvol config example site-a prints a valid file"
+        raise explain_toml_error(error, text, source, fix) from None
 
 
 def parse_document(

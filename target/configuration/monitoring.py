@@ -12,11 +12,14 @@ from storage_model.options.secret import SecretSource
 from target.configuration.schema import ADDRESS, RELOADABLE, Converted, OptionalPath, Table, list_of, write_table
 
 
-def _check_requires(table: Table, key: str, shown: str) -> None:
+def _check_requires(table: Table, key: str, shown: str, example: str) -> None:
     """Raise UserError if ``table`` has any key without ``key``, which the message calls ``shown``."""
     values = write_table(table)
     if values and key not in values:
-        raise UserError(f"{table.origin.label(next(iter(values)))} requires {shown}")
+        raise UserError(
+            f"{table.origin.label(next(iter(values)))} requires {shown}",
+            fix=f"add that, with a value such as {example}",
+        )
 
 
 def _normalise_broker_url(url: str, where: str) -> str:
@@ -49,7 +52,7 @@ class EventsConfig(Table, frozen=True, kw_only=True):
         return None if self.url is None else parse_broker(self.url, settings, self.origin.label)
 
     def check(self) -> None:
-        _check_requires(self, "broker", self.origin.path("broker"))
+        _check_requires(self, "broker", self.origin.path("broker"), "mqtts://192.0.2.9")
         self.make_broker()
 
 
@@ -99,4 +102,4 @@ class WebConfig(Table, frozen=True, kw_only=True):
         return peer_address(name) is not None or _normalise_host(name) in known
 
     def check(self) -> None:
-        _check_requires(self, "listen", self.origin.label("listen"))
+        _check_requires(self, "listen", self.origin.label("listen"), "127.0.0.1:8080")

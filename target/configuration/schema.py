@@ -23,7 +23,7 @@ from msgspec import NODEFAULT, Meta, ValidationError, convert, structs
 
 from storage_model.errors import UserError, suggest_name
 from storage_model.formats import FrozenStruct
-from storage_model.options.address import Address, split_address
+from storage_model.options.address import Address, find_address_mistake, split_address
 from storage_model.options.secret import SecretSource, is_env_var_name
 from storage_model.options.sizes import format_exact_size, parse_copy_rate
 
@@ -329,7 +329,8 @@ def parse_address(text: object, where: str) -> Address:
         return split_address(str(text))
     except ValueError:
         raise UserError(
-            f"{where}: {str(text)!r} is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)"
+            f"{where}: {str(text)!r} is not an address (host:port, such as 127.0.0.1:3260 or [::1]:3260)",
+            fix=find_address_mistake(str(text)),
         ) from None
 
 

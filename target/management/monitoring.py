@@ -5,7 +5,7 @@ import logging
 from contextlib import suppress
 from itertools import count
 
-from storage_model.errors import UserError, suggest_name
+from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.health.report import Health, Level
 from storage_model.management.command import Request
 from storage_model.management.configuration import HEALTH
@@ -39,12 +39,23 @@ async def list_events(context: Context, request: EventsRequest) -> EventsResult:
     local, remote = history.local.list_after(after.local or ""), history.peer_copy.list_after(after.peer or "")
     cursor = Cursor(local[-1].id if local else after.local, remote[-1].id if remote else after.peer)
     events = select_events([*local, *remote], request.since, _find_related_names(config, request.name))
-    known = {volume.name for volume in config.volumes} | {pair.group for pair in config.pairs if pair.group}
-    if request.name and not (events or request.name in known or request.since or after.local or after.peer):
-        notes.append(f"no event names {request.name[:80]}{suggest_name(request.name[:80], known)}")
+    if request.name and not (
+        events or after.local or after.peer or select_events([*local, *remote], 0, {request.name})
+    ):
+        _check_name_exists(context, request.name)
     if omitted := _count_excess(events):
         notes.append(f"the {omitted} oldest events are omitted; give a NAME to select fewer")
     return EventsResult(tuple(events[omitted:]), tuple(notes), cursor)
+
+
+def _check_name_exists(context: Context, name: str) -> None:
+    """Raise UserError unless ``name`` is a volume, pair, group, site or host, which may have events later."""
+    config = context.array.config
+    known = {volume.name for volume in config.volumes} | {config.site_name}
+    known |= {each for pair in config.pairs for each in (pair.name, pair.group) if each}
+    known |= set() if context.array.peer is None else {config.peer_site_name}
+    if name not in known and not name.startswith(("iqn.", "eui.", "naa.")):
+        raise UnknownName(f"no event names {name[:80]}{suggest_name(name[:80], known)}", name)
 
 
 def _find_related_names(config: ArrayConfig, name: str) -> set[str]:

@@ -63,7 +63,9 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
     array, site = context.array, request.site
     check_names(request)
     if site is not None and not array.config.is_this_site(site):
-        raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix="run the command there, or use -a")
+        command = f"pairvol snapshot restore {request.name} {request.snapshot}{' --abort' if request.abort else ''}"
+        fix = f"run the command there, on its machine or with -a {site} and a profile: {command}"
+        raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix=fix)
     records = find_snapshot(array, request.name, request.snapshot)
     volumes = [record.volume for record in records]
     pairs, restored_bytes = array.restores.find_pairs(volumes), 0
@@ -127,11 +129,13 @@ async def _plan_restore(
     await check_disks_respond(array, (each.volume for each in records))
     sizes = {each.volume: await array.snapshots.measure_restore(each) for each in records}
     hosts, peer = _find_hosts(context, list(sizes)), await _query_peer(context, pairs, sizes)
-    names, changed = ", ".join(sizes), format_bytes(sum(each.changed_bytes for each in sizes.values()))
+    names, changed_bytes = ", ".join(sizes), sum(each.changed_bytes for each in sizes.values())
+    changed = format_bytes(changed_bytes) if changed_bytes else "none so far"
+    rescan = "" if request.keep_wwid else ", and the WWIDs change, so hosts must add the disks again"
     actions = [f"restore {names} to {label}", f"{'keep the' if request.keep_wwid else 'assign new'} WWIDs"]
     if pairs.controls:
         actions.append(f"split and resync {', '.join(each.replica.identity.name for each in pairs.controls)}")
-    losses = [Loss(LossKind.DATA, f"all writes to {names} since {label} are lost ({changed})")]
+    losses = [Loss(LossKind.DATA, f"all writes to {names} since {label} are lost ({changed}){rescan}")]
     logged_in = hosts.logged_in + (peer.hosts.logged_in if peer else ())
     if request.keep_wwid:
         _require_none(logged_in)

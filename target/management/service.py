@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from storage_model.errors import CheckCondition, PairvolError, UserError
+from storage_model.errors import CheckCondition, PairvolError, UnknownName, UserError
 from storage_model.management.events import make_printable
 from storage_model.protocol.management import (
     FIND_ADMIN_SOCKET,
@@ -225,6 +225,10 @@ class ManagementService:
             result = await command.execute(context, arguments)
         except (PairvolError, VolumeError, OSError) as error:
             log.log(level, "%s by %s: failed: %s", label, context.origin, error)
+            if isinstance(error, UnknownName) and name in commands:
+                from target.management.other_site import find_at_peer  # see import_deferred_modules
+
+                raise await find_at_peer(context, error.name, error.snapshot) or error from None
             raise UserError.of(error) from None
         except Exception as error:  # a bug in a command must not stop the array
             failure = f"internal error: {type(error).__name__}: {error}"

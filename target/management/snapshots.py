@@ -95,7 +95,7 @@ async def report_while(context: Context, work: Awaitable[T], describe: Callable[
         reporting.cancel()
 
 
-def _name_for_peer(array: Array, name: str) -> str:
+def name_for_peer(array: Array, name: str) -> str:
     """Return the name by which the peer knows ``name``. The volumes of a pair may have different names."""
     volumes = find_volumes(array, name)
     pair = next((each for each in array.config.pairs if each.volume == name), None)
@@ -116,9 +116,31 @@ async def execute_at_site(
         site: Site = context
         if request.site is not None and not array.config.is_this_site(request.site):
             site = await stack.enter_async_context(context.both_sites())
-            request = replace(request, name=_name_for_peer(array, request.name))
+            name, request = request.name, replace(request, name=name_for_peer(array, request.name))
+            if work is not _create and await has_snapshot(context, name, request.snapshot):
+                await _require_at_peer(context, site, request)
         await context.present(await site.run(plan, request))
         return await report_while(context, site.run(work, request), lambda: line)
+
+
+async def has_snapshot(site: Site, name: str, snapshot: str) -> bool:
+    """Return whether ``site`` lists that snapshot of the volume or group ``name``. Raises PeerUnavailable."""
+    try:
+        listed = await site.run(_list, SnapshotListRequest(name))
+    except PeerUnavailable:
+        raise
+    except UserError:  # it has no such volume
+        return False
+    return any(each.snapshot == snapshot for each in listed.snapshots)
+
+
+async def _require_at_peer(context: Context, peer: Site, request: SnapshotRequest) -> None:
+    """Raise UserError if the peer lacks a snapshot that this site has."""
+    if not await has_snapshot(peer, request.name, request.snapshot):
+        raise UserError(
+            f"snapshot {request.snapshot} of {request.name} exists only at {context.site}, not at {request.site}",
+            fix=f"omit --site {request.site}",
+        )
 
 
 def check_names(request: SnapshotRequest) -> None:
@@ -216,7 +238,7 @@ async def list_snapshots(context: Context, request: SnapshotListRequest) -> Snap
     paired = {pair.volume for pair in array.config.pairs}
     if array.peer is not None and (name is None or not paired.isdisjoint(find_volumes(array, name))):
         try:
-            there = await context.peer.run(_list, SnapshotListRequest(name and _name_for_peer(array, name)))
+            there = await context.peer.run(_list, SnapshotListRequest(name and name_for_peer(array, name)))
         except UserError as error:
             cause = "it is not reachable; see pairvol health" if isinstance(error, PeerUnavailable) else error
             there = SnapshotList((), (f"the snapshots of {array.config.peer_site_name} are not listed: {cause}",))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError, fix_for_file
 from storage_model.formats import decode_json, encode_json
+from storage_model.options.toml_errors import explain_toml_error
 from target.configuration.lun_history import LunHistory
 from target.configuration.schema import Document
 from target.state.reserve import fill_reserve, write_with_reserve
@@ -54,14 +55,14 @@ class DropInStore:
 
     @staticmethod
     def _read(path: Path) -> Document:
+        text = ""
         try:
-            return deepcopy(_parse_cached(path.read_text(encoding="utf-8")))
+            return deepcopy(_parse_cached(text := path.read_text(encoding="utf-8")))
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
         except (ValueError, RecursionError) as error:
-            raise UserError(
-                f"{path}: not TOML: {error}", fix="correct that line, or restore the file from a backup"
-            ) from None
+            fix = "correct that line, or restore the file from a backup"
+            raise explain_toml_error(error, text, str(path), fix) from None
 
     def write(self, changes: DropInChanges) -> None:
         """Write or remove drop-ins, one at a time and in the given order."""

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
-from storage_model.errors import UserError, did_you_mean, suggest_name
+from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord
 from target.array.array import Array
 from target.configuration.config import ArrayConfig
@@ -28,7 +28,7 @@ def find_volumes(array: Array, name: str) -> list[str]:
         hint = f"; it is a snapshot, so put the volume or group first: {scope} {name}"
     elif array.peer is not None and not did_you_mean(name, _list_names(config)):
         hint += f"; if it is local to {config.peer_site_name}, run the command there without --site"
-    raise UserError(f"{config.site_name} serves no volume or group {name[:80]}{hint}")
+    raise UnknownName(f"{config.site_name} serves no volume or group {name[:80]}{hint}", name)
 
 
 def _list_names(config: ArrayConfig) -> set[str]:
@@ -51,7 +51,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
             "" if array.peer is None else f", and if it is at {array.config.peer_site_name}, run the command there"
         )
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
-        raise UserError(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}")
+        raise UnknownName(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}", name, snapshot)
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
         raise UserError(f"several snapshots are called {snapshot}", fix=f"instead of {name}, give one of {scopes}")

@@ -107,7 +107,10 @@ def _build_add_request(args: argparse.Namespace) -> HostAddRequest:
 def _read_account(args: argparse.Namespace, kind: str) -> Account | None:
     user, file = getattr(args, f"host_{kind}_user"), getattr(args, f"host_{kind}_file")
     if user is not None and file is None:
-        raise UserError(f"--{kind}-user requires --{kind}-secret-file")
+        raise UserError(
+            f"--{kind}-user requires --{kind}-secret-file",
+            fix=f"add --{kind}-secret-file with a file that holds the secret, such as ./secret",
+        )
     if (account := load_account(f"--{kind}", user, file, None)) is None:
         return None
     try:
@@ -157,6 +160,8 @@ def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
         settings = _list_chap_settings(host)
         if args.mutual is False:
             settings = {"node.session.auth.username_in": "", "node.session.auth.password_in": ""} | settings
+        if args.new_secret:
+            lines.append("Existing sessions stay logged in, but each login or reconnect now needs the new secret.")
         lines += ["", "# On the host, change the account, as root:"]
         lines += [line for site in host.sites for line in _format_updates(site, settings)]
         if sites := [site for site in host.sites if site.logged_in]:

@@ -183,7 +183,10 @@ def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _check_resync(args: argparse.Namespace) -> None:
     if args.incomplete and args.source is None:
-        raise UserError("--incomplete requires --from SITE")
+        raise UserError(
+            "--incomplete requires --from SITE",
+            fix="add --from with the site whose data to keep, such as --from berlin",
+        )
 
 
 def _is_this_site(status: PairStatus, option: str, site: str) -> bool:

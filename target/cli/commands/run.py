@@ -29,6 +29,7 @@ environment of COMMAND:
   ISCSI_URLS       every LUN at every portal, separated by spaces
   ISCSI_PORTAL     HOST:PORT of the first portal
   ISCSI_TARGET     the target name
+  PAIRVOL_ARRAY    the array for pairvol commands, such as pairvol fault
   PAIRVOL_CONTROL  the URL of the HTTP control interface; a GET request lists its resources
 
 exit status:
@@ -89,6 +90,7 @@ def _describe(running: RunningArray) -> dict[str, str]:
         "ISCSI_URLS": " ".join(urls),
         "ISCSI_PORTAL": urls[0].split("/")[2],
         "ISCSI_TARGET": running.array.config.iqn,
+        "PAIRVOL_ARRAY": urls[0].rpartition("/")[0],
         "PAIRVOL_CONTROL": running.control_url,
     }
 

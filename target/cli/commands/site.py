@@ -145,7 +145,7 @@ def _choose_setting(args: argparse.Namespace) -> Call[Any, Any]:
     if args.portal:
         return Call(PORTAL_SET, _format_portals, lambda args: PortalSetRequest(tuple(args.portal), args.tag, args.name))
     if args.tag is not None:
-        raise UserError("--tag requires --portal")
+        raise UserError("--tag requires --portal", fix="add --portal with an address, such as 192.0.2.1, or omit --tag")
     if args.link_address is not None:
         return Call(LINK_MOVE, _format_move, lambda args: LinkMoveRequest(args.name, args.link_address))
     if args.name is not None:

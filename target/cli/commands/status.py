@@ -10,6 +10,7 @@ from initiator_shim.pair_control.display import format_owners
 from initiator_shim.pair_control.exit_codes import OK
 from initiator_shim.pair_control.operations import find_pairs
 from initiator_shim.pair_control.progress import CopyProgress, format_copy_details, is_copying_or_verifying
+from storage_model.errors import UserError
 from storage_model.protocol.array_report import ArrayReport
 from target.cli.array_view import format_array_report
 from target.cli.client import ClientCommand, print_result
@@ -47,7 +48,12 @@ def _add_status_arguments(parser: argparse.ArgumentParser) -> None:
     text = "also show sessions, I/O counters, reservations, backing stores and copy rates"
     parser.add_argument("-v", "--verbose", action="store_true", help=text)
     parser.add_argument("--watch", action="store_true", help="update until Ctrl-C, with the progress of copies")
-    parser.add_argument("--interval", type=parse_seconds, default=1.0, metavar="S", help="for --watch (default: 1)")
+    parser.add_argument("--interval", type=parse_seconds, metavar="S", help="for --watch (default: 1)")
+
+
+def _check_status(args: argparse.Namespace) -> None:
+    if args.interval is not None and not args.watch:
+        raise UserError("--interval requires --watch", fix="add --watch, or omit --interval")
 
 
 class _StatusView:
@@ -88,7 +94,7 @@ async def _run_status(session: IscsiSession, args: argparse.Namespace) -> int:
             print("\n".join(lines).rstrip(), flush=True)
         if not args.watch:
             return OK
-        await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, args.interval))
+        await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, 1.0 if args.interval is None else args.interval))
 
 
 COMMANDS = [
@@ -105,6 +111,7 @@ COMMANDS = [
         "show the sites, the witness, the volumes and their health",
         _run_status,
         _add_status_arguments,
+        _check_status,
         epilog=_STATUS_EPILOG,
         sites=SiteRule.ANY,
         replaced_options={

@@ -22,6 +22,7 @@ from storage_model.management.volumes import (
     VolumeListResult,
     VolumeRemoveResult,
     VolumeResult,
+    VolumeSetRequest,
 )
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState, Refusal
@@ -83,6 +84,13 @@ def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: s
         "--fence", choices=("never", "data", "status"), help="fence level of an --active-passive volume"
     )
     parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
+
+
+def _build_set_request(args: argparse.Namespace) -> VolumeSetRequest:
+    if (args.mode, args.group, args.fence) == (None, None, None):
+        fix = "add --active-active, --active-passive, --local, --group or --fence"
+        raise UserError(f"volume set {args.name}: no setting is given", fix=fix)
+    return VolumeSetRequest(args.name, args.mode, args.group, args.fence)
 
 
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
@@ -287,6 +295,7 @@ COMMANDS = [
         "start or stop replicating a volume, or change its mode, group or fence level",
         lambda result: _format_volume(result, "changed", "is unchanged"),
         _add_set_arguments,
+        _build_set_request,
         exit_status=_get_exit_status,
         epilog=_SET_EPILOG,
         replaced_options=_REPLACED_OPTIONS | {"--size": "pairvol volume grow", SURPLUS_WORD: _MODES},

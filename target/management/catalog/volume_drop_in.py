@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from storage_model.errors import UserError, suggest_name
+from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.management.catalog import Mode, VolumeSettings
 from storage_model.management.catalog_version import Change
 from storage_model.options.sizes import format_exact_size
@@ -112,7 +112,9 @@ class VolumeDropIn:
     def require(self) -> VolumeConfig:
         """Return the volume's configuration. Raises UserError if there is no such volume."""
         if (volume := self.config) is None:
-            raise UserError(f"there is no volume {self.name}{suggest_name(self.name, self._array.volumes)}")
+            raise UnknownName(
+                f"there is no volume {self.name}{suggest_name(self.name, self._array.volumes)}", self.name
+            )
         return volume
 
     def list_reserving_hosts(self) -> list[str]:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.options.address import is_host, is_wildcard_address
+from storage_model.options.address import is_wildcard_address, parse_host
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
 from target.configuration.config import check_iqn
@@ -24,11 +24,10 @@ from target.volumes.block_device import find_stable_path
 
 
 def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
-    host = args.address.removeprefix("[").removesuffix("]")
-    if not is_host(host) or is_wildcard_address(host) or host.count(":") == 1 or "%" in host:
+    host = parse_host(args.address, "--address", "--iscsi-port or --link-port")
+    if is_wildcard_address(host) or "%" in host:
         raise UserError(
-            f"--address {args.address}: give the address that the other site connects to, without a port, such as"
-            " 192.0.2.1; ports are set with --iscsi-port and --link-port"
+            f"--address {args.address}: give the address that the other site connects to, such as 192.0.2.1"
         )
     http = None if args.http is None else parse_address(args.http, "--http")
     return commands.SiteOptions(check_name(args.site, "SITE"), host, args.iscsi_port, args.link_port, http)
@@ -40,7 +39,10 @@ def _read_witness(args: argparse.Namespace) -> Bundle:
     table = {key: value for key in WITNESS_OPTIONS if (value := getattr(args, key)) is not None}
     if args.witness is None:
         if table:
-            raise UserError(f"{WITNESS_OPTIONS[next(iter(table))][0]} requires --witness URL")
+            raise UserError(
+                f"{WITNESS_OPTIONS[next(iter(table))][0]} requires --witness",
+                fix="add --witness with the URL of etcd, such as https://192.0.2.9:2379",
+            )
         return bundle
     if token := find_token(args.witness, [WITNESS_OPTIONS[key][0] for key in table]):
         bundle.add_built_in_witness(settings := resolve_token(token))

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored, Uint16
-from storage_model.options.address import Address, is_loopback, peer_address
+from storage_model.options.address import Address, is_loopback, parse_host, peer_address
 from storage_model.process.locations import WITNESS_IDENTITY_FILE
 from storage_model.process.service import sd_notify
 from storage_model.process.tcp import log_accept_failures
@@ -212,19 +212,19 @@ async def _serve_until_signal(server: WitnessServer, on_ready: Callable[[], None
 
 def _parse_host(text: str) -> str:
     """Return the value of ``--address`` in its canonical form. Raises UserError."""
-    host = text.lower().removeprefix("[").removesuffix("]")
+    host = parse_host(text, "--address", "--port").lower()
     address = peer_address(host)
     is_valid = not (address.is_unspecified or address.is_multicast) if address else _HOST_NAME.fullmatch(host)
     if not is_valid or "%" in host:
         raise UserError(
             f"--address {text}: the sites cannot connect to that",
-            fix="give the IP address or host name at which they reach this machine, such as 192.0.2.9; a port is set"
-            " with --port",
+            fix="give the IP address or host name at which they reach this machine, such as 192.0.2.9",
         )
     return str(address or host)
 
 
 def _check_listen(listen: str, host: str) -> None:
+    parse_host(listen, "--listen", "--port")
     try:
         check_is_local(listen, "--address" if listen == host else "--listen")
     except UserError as error:

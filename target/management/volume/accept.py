@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from storage_model.errors import UserError, suggest_name
+from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.stores import VOLUME_ACCEPT, AcceptRequest, AcceptResult
 from storage_model.pair.record import with_rolled_back
@@ -39,7 +39,9 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
     async with context.this_site():
         volume = next((each for each in context.reloader.config.volumes if each.name == name), None)
         if volume is None:
-            raise UserError(f"{context.site} has no volume {name[:80]!r}{suggest_name(name, context.array.volumes)}")
+            raise UnknownName(
+                f"{context.site} has no volume {name[:80]!r}{suggest_name(name, context.array.volumes)}", name
+            )
         doubt = _find_cause(array, name)
         await context.present(Plan() if doubt is None else await _plan(context, volume, doubt, request.same_data))
         if doubt is not None:

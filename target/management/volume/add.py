@@ -137,8 +137,14 @@ def _parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
             "--file, --peer-file, --nbd and --rbd work only on the array's machine; run the command there",
         ),
         (not all(map(os.path.isabs, paths)), "--peer-file must be an absolute path"),
-        (values.get("write_protected") and not is_existing, "--write-protected requires --file, --nbd or --rbd"),
-        (values.get("memory") and request.size is None, f"--memory requires SIZE, such as {_EXAMPLE_SIZE}"),
+        (
+            values.get("write_protected") and not is_existing,
+            "--write-protected requires --file, --nbd or --rbd; add one, such as --file /srv/disk.img",
+        ),
+        (
+            values.get("memory") and request.size is None,
+            f"--memory requires SIZE; add it after the name, such as {_EXAMPLE_SIZE}",
+        ),
     ):
         if is_invalid:
             raise UserError(message, fix="")
@@ -153,14 +159,17 @@ def _parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSe
     for is_invalid, message in (
         (
             request.fence is not None and mode is not Mode.REPLICATED,
-            "--fence requires --active-passive; use that mode, or omit --fence",
+            "--fence requires --active-passive; add --active-passive, or omit --fence",
         ),
         (
             mode is Mode.LOCAL and needs_pair,
             "--group and --peer-file require --active-active or --active-passive; add one",
         ),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
-        (request.wwid is not None and request.file is None, "--wwid requires --file, which has the disk's data"),
+        (
+            request.wwid is not None and request.file is None,
+            "--wwid requires --file, which has the disk's data; add it, such as --file /srv/disk.img",
+        ),
         (
             request.wwid is not None and not _LINUX_WWID.fullmatch(request.wwid),
             "--wwid must be 3 and then the 32 or 16 hexadecimal digits of an NAA identifier, as multipath -ll shows it",

@@ -145,6 +145,7 @@ def summarize_volume(name: str, facts: VolumeFacts) -> VolumeSummary:
 async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
     array, config, history = context.array, context.reloader.config, context.reloader.lun_history
     volume = open_volume(context, request.name)
+    await array.volumes.measure_new_volume(volume.name)  # volume add ends with this step at each site
     is_known = volume.config is not None and volume.config.lun in array.units
     return SiteFacts(
         context.site,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from storage_model.errors import UserError, did_you_mean, suggest_name
+from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
 from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
 from storage_model.management.command import Request
@@ -62,8 +62,8 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         replicas = list_replicas(sites[:1]) if is_local else [each for each in list_replicas(sites) if each[1].has_pair]
         if not (replicas or entry or sites[0].facts.was_removed):
             guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
-            raise UserError(
-                f"there is no volume {name} at {context.site}{guess or suggest_name(name, context.array.volumes)}"
+            raise UnknownName(
+                f"there is no volume {name} at {context.site}{guess or suggest_name(name, context.array.volumes)}", name
             )
         await _check_disks(replicas, name)
         plan, dead_hosts = Plan(), list_dead_hosts(sites, name, replicas)
@@ -240,7 +240,9 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
         before = await inspect_sites(change.sites, name)
         replicas = list_replicas(before)
         if not (replicas if request.mode is not Mode.LOCAL else before[0].facts.volume):
-            raise UserError(f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}")
+            raise UnknownName(
+                f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
+            )
         volume = replicas[0][1]
         settings = _merge_settings(volume.settings, request)
         if settings.mode is Mode.LOCAL and volume.has_pair:
@@ -260,10 +262,10 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
 def _merge_settings(settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
     mode = request.mode or settings.mode
     if request.fence is not None and mode is not Mode.REPLICATED:
-        raise UserError("--fence requires --active-passive", fix="add that option, or omit --fence")
+        raise UserError("--fence requires --active-passive", fix="add --active-passive, or omit --fence")
     if mode is Mode.LOCAL:
         if request.group is not None:
-            raise UserError("--group requires --active-active or --active-passive")
+            raise UserError("--group requires --active-active or --active-passive", fix="add one, or omit --group")
         return replace(settings, mode=mode, group="", fence="never")
     group = check_name(settings.group or request.name if request.group is None else request.group, "--group")
     fence = request.fence or settings.fence if mode is Mode.REPLICATED else "never"

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from storage_model.errors import UserError, suggest_name
+from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.stores import VOLUME_REPLACE, ReplaceRequest, ReplaceResult
@@ -176,9 +176,7 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
             f"volume {name} is not replicated, so it has no second copy to rebuild from",
             fix=f"replicate it first with pairvol volume set {name} --active-passive",
         )
-    raise UserError(
-        f"{config.site_name} has no volume {name[:80]!r}{suggest_name(name, (each.name for each in config.volumes))}"
-    )
+    raise UnknownName(f"{config.site_name} has no volume {name[:80]!r}{suggest_name(name, volumes)}", name)
 
 
 def _find_control(context: Context, pair: str) -> PairControl | None:

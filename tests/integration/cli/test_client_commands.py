@@ -54,7 +54,8 @@ async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
         assert status == 0
         assert [line.split()[-5] for line in output.splitlines()[1:3]] == ["NEVER", "NEVER"]
         status, _, error = await cli(a, "cci", "pairresync", "data0")
-        assert (status, error) == (228, "pairvol: resync data0: 228 invalid state: the pair is in sync\n")
+        assert status == 228 and error.startswith("pairvol: resync data0: 228 invalid state: the pair is in sync; ")
+        assert "run pairvol pair swap data0 --to SITE" in error
         assert await changed(a, "cci", "pairsplit", "data0", "-rw") == "data0: P-VOL PSUS\n"
         assert await cli(a, "pair", "wait", "data0", "--timeout", "0.3") == (
             1, "", "pairvol: wait data0: timed out after 0.3 s; data0 is split\n",

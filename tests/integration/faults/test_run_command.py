@@ -40,6 +40,12 @@ def test_command_gets_the_array_and_decides_the_exit_status() -> None:
         socket.create_connection(split_address(portal))
 
 
+def test_pairvol_in_the_command_reaches_the_temporary_array(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PAIRVOL_ARRAY", "/nonexistent")
+    done = run("run", "--", sys.executable, "-m", "target", "fault", "0", "full", command=())
+    assert done.returncode == 0 and "fault full never fired" in done.stderr, done.stderr
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_is_forwarded_to_the_command(number: signal.Signals) -> None:

@@ -125,6 +125,7 @@ async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itse
     async def list_commands(*options: str) -> list[str]:
         status, output, error = await local_cli(sites.a.state, "host", "set", NODE, *options)
         assert status == 0 and MULTIPATH_CONF not in output, error
+        assert ("Existing sessions stay logged in" in output) is ("--new-secret" in options)
         return [re.sub(r" -m node -T \S+", "", line) for line in re.findall(r"(?m)^(?:iscsiadm|multipath).*", output)]
 
     await manage(sites.a.state, "host add", name=NODE, volumes=["db"])

@@ -152,6 +152,7 @@ async def test_refused_commands_change_nothing(
                 "from your own CA.*pairvol config reload": partial(manage, b.state, "site rekey link"),
                 "the sites are 30095 and 30096": partial(move, name="rome", address="127.0.0.1"),
                 "not an address of the machine": partial(move, address="198.51.100.77"),
+                "four numbers from 0 to 255": partial(move, address="127.0.4.256"),
                 "is the link address of array 30095": partial(move, address=before[0]["remote_copy"]["listen"]),
                 "cannot connect to 0.0.0.0": partial(move, address="0.0.0.0"),
                 "in use; the address was not changed": partial(move, address=f"127.0.0.1:{taken.getsockname()[1]}"),

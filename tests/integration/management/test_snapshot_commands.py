@@ -115,6 +115,7 @@ async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(
     refused = await paris.cli("snapshot", "restore", "shop", "one")
     assert (refused.status, refused.error.count("\n")) == (2, 1)
     assert "all writes to db, logs since snapshot one of shop are lost" in refused.error
+    assert "the WWIDs change, so hosts must add the disks again" in refused.error
     assert f"these hosts lose db, logs until they rescan: {HOST} at berlin" in refused.error
     refused = await paris.cli("snapshot", "restore", "shop", "one", "--keep-wwid", "--force")
     assert f"hosts are logged in: {HOST} at berlin; log them out" in refused.error
@@ -230,10 +231,24 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
         ("restore", {"site": "paris"}, "run the command there"),
         ("restore", {"abort": True}, "is not being restored"),
         ("delete", {"name": "db"}, "covers all of shop"),
-        ("delete", {"site": "paris"}, "at paris: shop has no snapshot one"),
+        ("delete", {"site": "paris"}, "one of shop exists only at berlin, not at paris; omit --site paris"),
+        ("delete", {"site": "paris", "snapshot": "other"}, "at paris: shop has no snapshot other"),
     ):
         with pytest.raises(UserError, match=expected):
             await berlin.manage(f"snapshot {verb}", **{"name": "shop", "snapshot": "one"} | arguments)
+
+    await berlin.manage("volume add", name="scratch", size="1M", mode="local")
+    assert "unknown" not in (await berlin.cli("status")).output
+    for line, expected in {
+        "volume remove scratch": "volume scratch exists only at berlin, not at paris; run the command there",
+        "volume grow scratch 2M": "exists only at berlin",
+        "volume verify scratch": "exists only at berlin",
+        "snapshot create scratch one": "exists only at berlin",
+        "snapshot restore shop one": "snapshot one of shop exists only at berlin",
+        "events shopp": "no event names shopp: did you mean shop?",
+    }.items():
+        status, _, error = await paris.cli(*line.split())
+        assert status == 2 and expected in error, (line, error)
 
     assert (await berlin.cli("pair", "split", "db", "--writable")).status == 0
     with pytest.raises(UserError, match="pair db was suspended without pair logs"):

@@ -32,7 +32,13 @@ from target.cli.table import NOUNS, REPLACEMENTS, WORDS, load_commands
         ("pair swap db --force", "--force: use pairvol pair takeover"),
         ("pair takeover db --force --yes-i-know db", ": use --force alone"),
         ("pair resync db --form berlin", "did you mean --from?"),
-        ("pair resync db --incomplete", "--incomplete requires --from SITE"),
+        ("pair resync db --incomplete", "--incomplete requires --from SITE; add --from"),
+        ("volume set db", "no setting is given; add --active-active"),
+        ("status --interval 2", "add --watch"),
+        ("init rome --address 127.0.4.3/24", "omit /24"),
+        ("init rome --address iscsi://127.0.4.3", "omit iscsi://"),
+        ("init rome --address [::1]:3260", "a port is set with --iscsi-port"),
+        ("status -a iscsi://127.0.4.256", "four numbers from 0 to 255"),
     ],
 )
 def test_wrong_command_line_gets_one_line_with_the_right_one(

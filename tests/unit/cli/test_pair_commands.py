@@ -129,7 +129,9 @@ def test_hint_names_the_from_option_if_a_resync_source_is_required() -> None:
     for refusal in (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN):
         assert refusal_hint("resync", refusal, P_VOL) == refusal_hint("split", refusal, P_VOL) == f"; run {RESYNC}"
     assert "the P-VOL's array" in refusal_hint("resync", Refusal.IS_S_VOL, S_VOL)
-    assert refusal_hint("resync", Refusal.MIRRORING, P_VOL) == refusal_hint("resync", None, P_VOL) == ""
+    assert refusal_hint("resync", None, P_VOL) == ""
+    assert all(refusal_hint("resync", refusal, P_VOL) for refusal in Refusal)
+    assert "pairvol pair swap quorum0 --to SITE" in refusal_hint("resync", Refusal.MIRRORING, P_VOL)
 
 
 @pytest.mark.parametrize("verb", ["resync", "split", "verify"])

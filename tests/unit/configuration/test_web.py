@@ -44,7 +44,7 @@ def test_overridden_section_still_names_the_origin_of_each_key(tmp_path: Path) -
     ("keys", "error"),
     [
         ('listen = "nowhere"', r"^a\.toml: http\.listen.*nowhere"),
-        ('token_file = "token"', r"^a\.toml: http\.token_file requires .*http\.listen$"),
+        ('token_file = "token"', r"^a\.toml: http\.token_file requires .*http\.listen; add that, "),
         ('listen = "127.0.0.1:1"\nother = "b:8080"', r"^a\.toml: http\.other: 'b:8080' is not a URL"),
         ('listen = "127.0.0.1:1"\nhosts = ["b:8080"]', r"^a\.toml: http\.hosts: 'b:8080' is not a DNS name"),
         ('listen = "127.0.0.1:1"\nhosts = [1]', r"^a\.toml: http\.hosts: 1 is not a DNS name"),

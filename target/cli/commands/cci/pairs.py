@@ -169,13 +169,13 @@ def _add_wait(parser: argparse.ArgumentParser) -> None:
 def _check_split(args: argparse.Namespace) -> None:
     selected_name(args)
     if args.force and not args.simplex:
-        raise UserError("split: --force requires -S")
+        raise UserError("split: --force requires -S", fix="add -S to delete the pair, or omit --force")
 
 
 def _check_resync(args: argparse.Namespace) -> None:
     selected_name(args)
     if args.force and args.good is None and (args.swap or args.swapp):
-        raise UserError("resync: with a swap, --force requires --good")
+        raise UserError("resync: with a swap, --force requires --good", fix="add --good p or --good s, or omit --force")
     if args.swapp and not args.peer:
         raise UserError("resync -swapp: --peer must name the S-VOL's array")
 

@@ -69,7 +69,7 @@ def _check(args: argparse.Namespace) -> None:
     selected_name(args)
     parse_owner(args.owner)
     if not args.force and (args.yes_i_know or args.incomplete or args.owner):
-        raise UserError("takeover: --yes-i-know, --incomplete and --owner require --force")
+        raise UserError("takeover: --yes-i-know, --incomplete and --owner require --force", fix="add --force")
     if args.force and not args.dry_run:
         _confirm_forced_takeover(args)
 

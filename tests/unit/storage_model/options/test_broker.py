@@ -74,6 +74,6 @@ def test_broker_options_require_a_broker_url() -> None:
         broker_private_key_file broker_password""".split()
     )
     assert broker_from_arguments(unset) is None
-    with pytest.raises(UserError, match=r"^--broker-ca-file requires --broker$"):
+    with pytest.raises(UserError, match=r"^--broker-ca-file requires --broker; add --broker "):
         broker_from_arguments({**unset, "broker_ca_file": "f"})
     assert broker_flag("private_key_file") == "--broker-private-key-file"
