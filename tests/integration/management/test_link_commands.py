@@ -155,7 +155,9 @@ async def test_refused_commands_change_nothing(
                 "four numbers from 0 to 255": partial(move, address="127.0.4.256"),
                 "is the link address of array 30095": partial(move, address=before[0]["remote_copy"]["listen"]),
                 "cannot connect to 0.0.0.0": partial(move, address="0.0.0.0"),
-                "in use; the address was not changed": partial(move, address=f"127.0.0.1:{taken.getsockname()[1]}"),
+                "in use; choose another address or port; the address was not changed": partial(
+                    move, address=f"127.0.0.1:{taken.getsockname()[1]}"
+                ),
                 "not the URL of an etcd member": partial(set_witness, a, "witness"),
                 "cannot be used.*nothing was changed": partial(set_witness, a, "http://127.0.0.1:1"),
                 "cluster": partial(set_witness, a, one, other),
