@@ -11,6 +11,7 @@ from target.cli.command import SURPLUS_WORD
 _MAX_LISTED_OPTIONS = 8
 _CONFIRMATIONS = ("-f", "-y", "--yes", "--confirm")
 _FORMAT_OPTIONS = ("-o", "--output", "--format", "--yaml", "--csv")
+_SECRET_OPTION = re.compile(r"--[\w-]*(password|passwd|secret)(?==|$)")
 _FIXES = {
     ": not allowed with argument": "give only one of them",
     ": invalid int value": "give a whole number",
@@ -35,6 +36,10 @@ class OneLineParser(argparse.ArgumentParser):
     def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
         """Parse all of ``args``. A subparser rejects an unknown argument itself, because it knows the valid options."""
         options, unknown = super().parse_known_args(args, namespace)
+        if secret := next(filter(None, map(_SECRET_OPTION.match, unknown)), None):  # its value must not be printed
+            files = " or ".join(flag for flag in self._option_string_actions if flag.endswith("-secret-file"))
+            advice = f"put the secret into a file, and use {files}" if files else "omit that, with its value"
+            self.error(f"unrecognized arguments: {secret[0]}: {advice}")
         if unknown:
             self.error(f"unrecognized arguments: {' '.join(unknown)}{self._advise_on_unknown(unknown[0])}")
         return options, []
@@ -70,7 +75,11 @@ class OneLineParser(argparse.ArgumentParser):
             return " and ".join(f"{name} ({_summarize(each)})" if each.help else name for name, each in actions)
 
         if missing := re.fullmatch(r"the following arguments are required: (.*)", message):
-            return f"add {describe(missing[1].split(', '))}"
+            names = missing[1].split(", ")
+            positionals = [str(name) for name, each in by_name.items() if each.required and not each.option_strings]
+            if set(names) < set(positionals):  # the user may have omitted an earlier one
+                return f"give {describe(positionals)}, in this order"
+            return f"add {describe(names)}"
         if valueless := re.fullmatch(r"argument (\S+): expected .*arguments?", message):
             return f"give a value after {describe([valueless[1]])}"
         return next((fix for text, fix in _FIXES.items() if text in message), "")

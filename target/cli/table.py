@@ -68,7 +68,7 @@ REPLACEMENTS = {
     "snapshot revert": "snapshot restore",
     "pair failback": "pair resync, and then pairvol pair swap at the site that is to be the primary",
     "witness add": "witness set",
-    "config set": "volume set, host set or site set, or edit the file and run pairvol config reload",
+    "config set": "volume set, host set, site set or witness set, or edit the --config file and run config reload",
     "stop": "serve in a terminal and press Ctrl-C, or run systemctl stop pairvol",
     **{
         f"{noun} {verb}": f"{noun} list"

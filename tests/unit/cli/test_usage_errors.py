@@ -47,3 +47,15 @@ def test_missing_and_malformed_values_have_a_fix(command: Command) -> None:
 )
 def test_unknown_argument_has_a_fix(line: str, ending: str) -> None:
     assert explain(*line.split()).endswith(ending)
+
+
+def test_omitted_first_argument_is_explained_too() -> None:
+    with pytest.raises(UserError, match=r"give NAME \(.*volume.*\) and SNAPSHOT \(.*\), in this order"):
+        parse_arguments(["snapshot", "delete", "nightly"])
+
+
+@pytest.mark.parametrize("words", [["--chap-password", "hunter2"], ["--password=hunter2"]])
+def test_password_option_names_the_secret_file_and_is_not_printed(words: list[str]) -> None:
+    with pytest.raises(UserError, match="use --chap-secret-file") as raised:
+        parse_arguments(["host", "add", "iqn.2026-11.org.example:a", *words])
+    assert "hunter2" not in str(raised.value)
