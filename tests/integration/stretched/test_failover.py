@@ -10,7 +10,8 @@ from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of
+from tests.support.cli import cli
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of, until_protected
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
 DEADLINE = 60.0
@@ -62,6 +63,17 @@ async def test_s_vol_takes_over_after_kill_9_of_the_p_vol_array(arrays: PairOfAr
     await assert_has_taken_over(arrays.b)
     await arrays.a.start()
     await assert_resynchronized(arrays)
+
+
+@pytest.mark.parametrize("site", ["a", "b"])
+async def test_swap_at_either_site_moves_the_p_vol_and_with_it_the_winner(arrays: PairOfArrays, site: str) -> None:
+    serial = (await arrays.b.status(0)).serial
+    done = await cli(getattr(arrays, site).address[1], "pair", "swap", "data0", "--to", serial)
+    assert done.status == 0, done
+    await until_protected(0, arrays.a, arrays.b)
+    await arrays.cut()
+    await assert_has_taken_over(arrays.b)
+    assert (await arrays.a.write(0, 3, FENCED)).status == ScsiStatus.CHECK_CONDITION
 
 
 async def test_only_one_array_accepts_writes_after_the_link_is_cut(arrays: PairOfArrays) -> None:

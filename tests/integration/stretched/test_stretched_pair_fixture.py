@@ -207,9 +207,8 @@ def test_held_write_completes_when_it_is_released_late(
     assert there.read10(0, 1).datain == block(1)
 
 
-@pytest.mark.parametrize("site", ["a", "b"])
-def test_cli_moves_the_p_vol_and_with_it_the_winner(pair: StretchedPair, site: str) -> None:
-    assert cli(["-a", getattr(pair, site).url, "pair", "swap", "data", "--to", "30096"]) == 0
+def test_cli_moves_the_p_vol_and_with_it_the_winner(pair: StretchedPair) -> None:
+    assert cli(["-a", pair.b.url, "pair", "swap", "data"]) == 0
     pair.wait_until_protected()
     pair.link.cut()
     assert pair.wait_for_failover() is pair.b
