@@ -57,7 +57,7 @@ _DEFAULT_HINTS = {
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
     Refusal.IN_DOUBT: "; it is resolved when the link is back up, so check the link, then retry",
     Refusal.PEER_REACHABLE: "; to change the primary site, run pairvol pair swap {name}",
-    Refusal.GROUP_DIVIDED: "; pairvol status lists them; repeat the command for each, with --single",
+    Refusal.GROUP_DIVIDED: "; pairvol status lists them; select each with --single, or with -d in pairvol cci",
     Refusal.NO_VOTE: "; check pairvol status, then retry",
     Refusal.NOT_ADMIN: "; run pairvol on the array's machine, or add admin = true to its [[access]] rule",
     Refusal.BUSY: "; retry",

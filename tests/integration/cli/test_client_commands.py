@@ -256,7 +256,8 @@ async def test_group_is_changed_and_taken_over_atomically(tmp_path: Path) -> Non
         assert (status, error) == (
             228,
             "pairvol: split g: 228 invalid state: the group has primaries at both sites: change its pairs one by one;"
-            " no pair of the group was changed\n",
+            " no pair of the group was changed; pairvol status lists them;"
+            " select each with --single, or with -d in pairvol cci\n",
         )
         assert (await cli(b, "cci", "horctakeover", "-g", "g"))[0] == 1
         await arrays.b.until(0, PairState.PAIR)
