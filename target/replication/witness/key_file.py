@@ -8,6 +8,8 @@ Each commit records the time. In WAL mode, SQLite writes to the main file only d
 of that file means that another program has written it. No program can set a ctime. The record is keyed by the file's
 inode number, because a copy that is moved into place with its directory keeps the ctime of the backup. A snapshot of
 the whole file system preserves both, and cannot be detected here.
+
+Each commit is checkpointed. Otherwise it would change only the WAL, which could be restored without the main file.
 """
 
 import logging
@@ -30,7 +32,7 @@ MAX_DATABASE_BYTES = 128 << 20
 MAX_CHECKPOINT_DELAY_SECONDS = 5.0
 """The time after a commit in which a change of the file counts as SQLite's own."""
 _SCHEMA = """
-    PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
+    PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA wal_autocheckpoint = 1;
     CREATE TABLE IF NOT EXISTS keys (key BLOB PRIMARY KEY, value BLOB NOT NULL);
     CREATE TABLE IF NOT EXISTS last_commit (id INTEGER PRIMARY KEY, time REAL NOT NULL);
 """

@@ -249,3 +249,21 @@ def test_copy_that_is_moved_into_place_is_not_trusted(tmp_path: Path) -> None:
     backup.rename(live)
     with closing(KeyFile(live)) as file:
         assert file.keys == {}
+
+
+async def test_incremental_restore_after_a_crash_is_not_trusted(tmp_path: Path) -> None:
+    """rsync restores only the files that differ from the backup, so the WAL must never be the only one."""
+    async with (
+        SecureWitnessProcess(tmp_path) as witness,
+        Etcd([Endpoint("127.0.0.1", witness.port, tls=True)], witness.credentials) as store,
+    ):
+        await store.compare_and_swap("mark", None, "1")
+        backup = {file: file.read_bytes() for file in tmp_path.rglob(f"{key_file.FILE_NAME}*")}
+        assert (await store.create_guarded("r", "a", "mark", "1")).value == "a"
+        await witness.kill()
+    for file, data in backup.items():
+        if file.read_bytes() != data:
+            (copy := tmp_path / "copy").write_bytes(data)
+            copy.replace(file)
+    with closing(KeyFile(file.parent)) as restarted:
+        assert restarted.keys == {}
