@@ -42,7 +42,7 @@ from storage_model.protocol.pair_cdb import (
     encode_claim,
     encode_copy_rate,
 )
-from storage_model.protocol.pair_json import good_side, sides_needing_force
+from storage_model.protocol.pair_json import format_repair_command, good_side, sides_needing_force
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, mark_shared_names
 
 _VERBS = {
@@ -470,6 +470,5 @@ def verify_outcome(status: PairStatus) -> tuple[int, str]:
     return (
         EX_VOLCUR,
         f"{name}: {compared} compared, {differing} in regions that differ{busy};"
-        f" to repair, run pairvol pair split {status.selector},"
-        f" then pairvol pair resync {status.selector} --from SITE --force",
+        f" to repair them with the data of SITE, run {format_repair_command(status.selector, 'SITE')}",
     )

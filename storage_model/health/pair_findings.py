@@ -15,6 +15,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import (
     INCONSISTENT_SIDES,
     advise_resync,
+    format_repair_command,
     format_resync_command,
     sides_needing_force,
 )
@@ -219,9 +220,14 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.UNREADABLE, text, detail)
     if status.mismatches:
         text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
-        split = f"pairvol pair split {_command_name(status)} && " if view.is_replicating else ""
-        fixes = (Fix(fix.condition, split + fix.command) for fix in suggest_resync(view))
+        fixes = _suggest_repair(status) if view.is_replicating else suggest_resync(view)
         yield view.report(Kind.MISMATCH, text, "", *fixes)
+
+
+def _suggest_repair(status: PairStatus) -> Iterator[Fix]:
+    for side in advise_resync(status):
+        command = format_repair_command(_command_name(status), status.argument_of(side))
+        yield Fix(f"To keep the data of {status.site_of(side)}", command)
 
 
 def _format_extents(extents: Extents) -> str:

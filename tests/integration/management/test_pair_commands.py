@@ -1,6 +1,8 @@
 """``pairvol pair split``, ``resync``, ``swap``, ``takeover``, ``throttle`` and ``wait`` on two array processes."""
 
 import asyncio
+import json
+import re
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -194,6 +196,24 @@ async def test_swap_and_verify_run_at_either_site(sites: Sites) -> None:
         assert (status, output.count("compared, equal")) == (0, 2), error
     await sites.cut()
     assert "paris is not connected; see pairvol health" in await sites.refuse("berlin", "swap db --to paris")
+
+
+@pytest.mark.parametrize("adviser", ["verify", "health"])
+async def test_advised_repair_of_a_mismatch_keeps_the_writes_of_hosts(sites: Sites, adviser: str) -> None:
+    with (sites.a.state / "db.vol").open("r+b") as file:
+        file.seek(1 << 20)
+        file.write(b"rot")
+    advice = (await local_cli(sites.b.state, "volume", "verify", "db")).output.replace("SITE", "paris")
+    if adviser == "health":
+        (finding,) = json.loads((await local_cli(sites.a.state, "health", "--json")).output)["findings"]
+        (advice,) = (fix["command"] for fix in finding["fixes"] if "paris" in fix["condition"])
+    for line in re.findall(r"pairvol pair ([^,&\n]+)", advice):
+        await sites.succeed("paris", line)
+        if line.startswith("split"):
+            writers = [site for site in SITES if await sites.write(site)]
+    await sites.mirroring(DB)
+    assert writers and sites.list_writers() == [writers, writers]
+    assert sites.equal(DB) and b"rot" not in sites.a.file("db")
 
 
 async def test_swap_does_not_discard_writes(sites: Sites) -> None:
