@@ -32,11 +32,11 @@ class PeerPairs:
         """Execute a pair-control command. Raises SessionError, or UserError if the peer is unavailable."""
         if (name := self._names.get(lun)) is None:
             return await self._session.execute(lun, cdb, data_out, data_in_length, timeout)
+        if isinstance(self._session, AnonymousSession):  # with access rules, even the status needs an administrator
+            await self._session.try_admin_socket(timeout)
         if cdb[0] == PAIR_CONTROL_IN:
             status = await call_array(self._session, PAIR_PEER_STATUS, PeerStatusRequest(name), timeout)
             return ScsiOutcome(ScsiStatus.GOOD, data_in=status.data)
-        if isinstance(self._session, AnonymousSession):  # only an administrator may change the peer
-            await self._session.try_admin_socket(timeout)
         command = PairControlOut.decode(cdb)
         is_group = PairOption.GROUP in command.options
         request = ForwardRequest(name, _ACTIONS[command.service_action], command.expected_epoch, is_group)

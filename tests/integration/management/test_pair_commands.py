@@ -15,6 +15,7 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from tests.support.cli import cli
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 
@@ -196,6 +197,14 @@ async def test_swap_and_verify_run_at_either_site(sites: Sites) -> None:
         assert (status, output.count("compared, equal")) == (0, 2), error
     await sites.cut()
     assert "paris is not connected; see pairvol health" in await sites.refuse("berlin", "swap db --to paris")
+
+
+async def test_verify_without_an_account_uses_the_admin_socket_at_either_site(sites: Sites) -> None:
+    for array in (sites.a, sites.b):
+        array.config.write_text(array.config.read_text() + '\n[[access]]\ninitiator = "*"\n')
+        await manage(array.state, "config reload")
+        status, _, error = await cli(array.port, "volume", "verify", "db")
+        assert status == 0 and "using the admin socket" in error, error
 
 
 @pytest.mark.parametrize("adviser", ["verify", "health"])
