@@ -6,6 +6,7 @@ import re
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,6 +16,8 @@ from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from target.cli.client import call_array
+from target.cli.main import main
 from tests.support.cli import cli
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
@@ -197,6 +200,25 @@ async def test_swap_and_verify_run_at_either_site(sites: Sites) -> None:
         assert (status, output.count("compared, equal")) == (0, 2), error
     await sites.cut()
     assert "paris is not connected; see pairvol health" in await sites.refuse("berlin", "swap db --to paris")
+
+
+async def test_forwarded_swap_that_is_interrupted_reports_its_split(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    loop = asyncio.get_running_loop()
+
+    async def cut_before_swap(session: Any, spec: Any, request: Any, timeout: float) -> Any:
+        if getattr(request, "action", "") == "swap":
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(sites.cut(), loop))
+        return await call_array(session, spec, request, timeout)
+
+    monkeypatch.setattr("target.cli.peer_pairs.call_array", cut_before_swap)
+    line = "swap db --single --to paris"
+    assert await asyncio.to_thread(main, ["-a", str(sites.a.state), "pair", *line.split()]) == 2
+    assert (await sites.a.status(DB)).state is PairState.PSUS
+    assert "interrupted after it had split the volume" in capsys.readouterr().err
+    await sites.restore_link()
+    assert "the primary site is paris" in await sites.succeed("berlin", line)
 
 
 async def test_verify_without_an_account_uses_the_admin_socket_at_either_site(sites: Sites) -> None:
