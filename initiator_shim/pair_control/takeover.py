@@ -105,7 +105,7 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
             raise TakeoverImpossible(
                 EX_INVSTP,
                 f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at {status.sites.of(status.owner_serial)}:"
-                " the primary moves when a host of this site wins a RESERVE",
+                f" the primary moves when a host of {status.sites.of(status.serial)} wins a RESERVE",
             )
         # A failover-ready pair swaps in PAIR. A split would leave it without an arbiter.
         method = TakeoverMethod.SWAP if status.arbiter else TakeoverMethod.SPLIT_AND_SWAP

@@ -408,6 +408,7 @@ def test_impossible_takeover_raises_with_its_exit_code(status: PairStatus, force
     with pytest.raises(TakeoverImpossible) as error:
         plan_takeover(status, force=force)
     assert error.value.exit_code == number
+    assert "this site" not in str(error.value), "pair swap --to plans with the status of the other site"
 
 
 def test_takeover_refusal_maps_to_its_cci_exit_code() -> None:
