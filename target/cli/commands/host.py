@@ -158,7 +158,7 @@ def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
     lines = _format_settings(host)
     if args.new_secret or args.host_chap_file or args.host_mutual_file or (args.chap, args.mutual) != (None, None):
         settings = _list_chap_settings(host)
-        if args.mutual is False:
+        if args.mutual is False or args.chap is False:  # with these keys, open-iscsi insists on mutual CHAP
             settings = {"node.session.auth.username_in": "", "node.session.auth.password_in": ""} | settings
         if args.new_secret:
             lines.append("Existing sessions stay logged in, but each login or reconnect now needs the new secret.")

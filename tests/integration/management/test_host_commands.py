@@ -137,7 +137,9 @@ async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itse
     assert await list_commands("--near", "30096") == []
     *wwids, rescan = await list_commands("--volume", "log")
     assert f"multipath -a {host['sites'][0]['volumes'][0]['wwid']}" in wwids and rescan.endswith("--rescan")
-    assert await list_commands("--no-chap") == 2 * [update + "authmethod -v None"]
+    await list_commands("--mutual")
+    settings = "username_in -v ''", "password_in -v ''", "authmethod -v None"
+    assert await list_commands("--no-chap") == 2 * [update + each for each in settings]
     assert f"host set {NODE} (new_secret) by" in (await local_cli(sites.a.state, "events")).output
 
 
