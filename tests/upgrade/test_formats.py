@@ -2,7 +2,11 @@
 
 import pytest
 
+from scripts.harness.processes import ROOT
 from storage_model.formats import Message, Stored, Uint16
+from storage_model.management.catalog_version import CatalogVersion
+from target.configuration.config import parse_config
+from target.management.setup.bundle import build_bundle
 from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
 from tests.upgrade.frozen import FrozenVersion
 
@@ -29,6 +33,12 @@ def test_format_is_unchanged_since_its_number_was_frozen(area: str) -> None:
                 'See "Format changes" in storage_model/README.md.',
             )
             pytest.fail("\n".join((f"{area} format {NUMBERS[area]} has changed:", *changes, *advice)), pytrace=False)
+
+
+def test_replacement_site_gets_the_key_names_of_the_frozen_version() -> None:
+    config = parse_config((ROOT / "scripts/examples/active-active-a.toml").read_text(), "a.toml")
+    (pair,) = build_bundle(config, {}, CatalogVersion(), {}).drop_ins["volume-data"]["pairs"]
+    assert "active_active" not in pair and pair["stretched"]
 
 
 def declare(base: type, **fields: object) -> dict:
