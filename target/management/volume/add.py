@@ -153,14 +153,18 @@ def _parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
     return read_table(VolumeConfig, values, Origin(option_names=options))
 
 
+def check_fence(fence: str | None, mode: Mode) -> None:
+    """Raise UserError if --fence is given for a mode that has no fence level."""
+    if fence is not None and mode is not Mode.REPLICATED:
+        fix = "give --active-passive as the only mode, or omit --fence"
+        raise UserError(f"--fence {fence} does not apply to {mode} volumes", fix=fix)
+
+
 def _parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
     """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
     mode, lun, needs_pair = request.mode, request.lun, request.group or request.peer_file
+    check_fence(request.fence, mode)
     for is_invalid, message in (
-        (
-            request.fence is not None and mode is not Mode.REPLICATED,
-            "--fence requires --active-passive; add --active-passive, or omit --fence",
-        ),
         (
             mode is Mode.LOCAL and needs_pair,
             "--group and --peer-file require --active-active or --active-passive; add one",

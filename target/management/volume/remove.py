@@ -261,8 +261,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
 
 def _merge_settings(settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
     mode = request.mode or settings.mode
-    if request.fence is not None and mode is not Mode.REPLICATED:
-        raise UserError("--fence requires --active-passive", fix="add --active-passive, or omit --fence")
+    add.check_fence(request.fence, mode)
     if mode is Mode.LOCAL:
         if request.group is not None:
             raise UserError("--group requires --active-active or --active-passive", fix="add one, or omit --group")

@@ -1,0 +1,35 @@
+"""The advice in errors and results, followed on two array processes."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def berlin(tmp_path: Path) -> AsyncIterator[ManagedSite]:
+    async with ManagedSites(tmp_path) as sites:
+        yield sites.berlin
+
+
+async def succeed(site: ManagedSite, line: str) -> str:
+    status, output, error = await site.cli(*line.split())
+    assert status == 0, error
+    return output
+
+
+async def refuse(site: ManagedSite, line: str) -> str:
+    status, _, error = await site.cli(*line.split())
+    assert status == 2, error
+    return error
+
+
+async def test_fence_with_another_mode_advises_replacing_the_mode(berlin: ManagedSite) -> None:
+    for command in ("volume add db 1M --fence data", "volume set db --fence data"):
+        error = await refuse(berlin, f"{command} --active-active")
+        assert "--fence data does not apply to active/active volumes; give --active-passive as the only mode" in error
+        await succeed(berlin, f"{command} --active-passive")
