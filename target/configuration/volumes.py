@@ -206,9 +206,11 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         if self.file or self.memory or (self.rbd and self.nbd):
             raise UserError(f"{where}: set only one of file, memory, rbd and nbd")
         if self.rbd is not None and not _IMAGE.fullmatch(self.rbd):
-            raise UserError(f"{where}: rbd must be POOL/IMAGE or POOL/NAMESPACE/IMAGE")
+            raise UserError(f"{where}: rbd must be POOL/IMAGE or POOL/NAMESPACE/IMAGE, not {self.rbd!r}")
         if self.nbd is not None and not _NBD.fullmatch(self.nbd):
-            raise UserError(f"{where}: nbd must be a URI such as nbd://HOST/NAME or nbd+unix://?socket=PATH")
+            raise UserError(
+                f"{where}: nbd must be a URI such as nbd://HOST/NAME or nbd+unix://?socket=PATH, not {self.nbd!r}"
+            )
         if self.size_bytes is not None:
             raise UserError(f"{where}: the server determines the size of an RBD or NBD volume", fix="omit the size")
         if self.encrypted:

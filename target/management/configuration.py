@@ -137,17 +137,21 @@ def _list_groups(config: ArrayConfig) -> dict[int, tuple[Address, ...]]:
     return {group.tag: group.portals for group in all_portal_groups(config.portals, config.portal_groups)}
 
 
-def _parse(texts: tuple[str, ...], default_port: int) -> tuple[Address, ...]:
+def _parse_portal(text: str, default_port: int) -> Address:
+    label = f"--portal {text[:80]!r}"
     try:
-        addresses = tuple(dict.fromkeys(split_address(text, default_port, brackets=True) for text in texts))
+        address = split_address(text, default_port, brackets=True)
     except ValueError as error:
-        raise UserError(
-            f"ADDRESS: {error}", fix="give --portal an address of this machine, such as 192.0.2.1:3260"
-        ) from None
+        raise UserError(f"{label}: {error}", fix="give an address of this machine, such as 192.0.2.1:3260") from None
+    if default_port and not address.port:
+        raise UserError(f"{label}: hosts cannot connect to port 0", fix=f"omit the port to keep {default_port}")
+    return address
+
+
+def _parse(texts: tuple[str, ...], default_port: int) -> tuple[Address, ...]:
+    addresses = tuple(dict.fromkeys(_parse_portal(text, default_port) for text in texts))
     if not addresses:
         raise UserError("a portal group needs at least one address", fix="give one with --portal")
-    if default_port and not all(address.port for address in addresses):
-        raise UserError("ADDRESS: hosts cannot connect to port 0", fix=f"omit the port to keep {default_port}")
     return addresses
 
 

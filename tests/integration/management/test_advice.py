@@ -33,3 +33,13 @@ async def test_fence_with_another_mode_advises_replacing_the_mode(berlin: Manage
         error = await refuse(berlin, f"{command} --active-active")
         assert "--fence data does not apply to active/active volumes; give --active-passive as the only mode" in error
         await succeed(berlin, f"{command} --active-passive")
+
+
+async def test_malformed_address_is_named(berlin: ManagedSite) -> None:
+    for command, value in (
+        ("volume add db --nbd", "192.0.2.7:10809"),
+        ("volume add db --rbd", "disk"),
+        ("site set --portal 127.0.0.1", "127.0.0.2:99999"),
+        ("site set --portal 127.0.0.1", "127.0.0.2:0"),
+    ):
+        assert repr(value) in await refuse(berlin, f"{command} {value}")
