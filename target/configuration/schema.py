@@ -202,6 +202,9 @@ def read_table(table: type[_Table], values: Any, origin: Origin, position: int =
 
 def read_keys(keys: Mapping[str, Key], values: Document, origin: Origin) -> dict[str, Any]:
     """Return the converted ``values`` by attribute. Raises UserError for an invalid, missing or unknown key."""
+    for name in values:  # first, because a misspelled key also looks like a missing one
+        if name not in keys:
+            raise UserError(f"{origin.label(name)} is not a known key{suggest_name(name, keys)}")
     converted = {}
     for name, key in keys.items():
         if name in values:
@@ -211,9 +214,6 @@ def read_keys(keys: Mapping[str, Key], values: Document, origin: Origin) -> dict
                 f"{origin.label(name if key.section is None else f'[{name}]')} is missing",
                 fix="add it; pairvol config example site-a prints a complete file",
             )
-    for name in values:
-        if name not in keys:
-            raise UserError(f"{origin.label(name)} is not a known key{suggest_name(name, keys)}")
     return converted
 
 

@@ -162,7 +162,7 @@ WRONG = [
     ('portals = ["127.0.0.1:3260", "[::1]:3260"]', "portals = []",
      "f.toml: array.portals = [] must name at least one address"),
     ('portals = ["127.0.0.1:3260", "[::1]:3260"]', 'portals = "h:1"', "f.toml: array.portals = 'h:1' must be a list"),
-    ("[array]", "[arrays]", "f.toml: [array] is missing; add it; pairvol config example site-a prints a complete file"),
+    ("[array]", "[arrays]", "f.toml: arrays is not a known key: did you mean array?"),
     ("[remote_copy]", "[remotecopy]", "f.toml: remotecopy is not a known key: did you mean remote_copy?"),
     ('listen = "127.0.0.1:3262"\n', "",
      "f.toml: remote_copy.listen is missing; add it; pairvol config example site-a prints a complete file"),
