@@ -262,6 +262,8 @@ def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
             is_address = re.fullmatch(r"[0-9.]+|[^/]+:[0-9]+", state_dir)
             example = f"iscsi://{state_dir}" if is_address else default_state_dir()
             fix = f"expected iscsi://HOST:PORT[/TARGET] or a state directory, such as {flag} {example}"
+            if is_address:
+                fix += "; a site from pairvol init also needs the account that pairvol config profile prints there"
             raise UserError(problem, fix=fix) from None
         raise _not_running(state_dir) from None
     return UnitUrl(Address(path, 0), None, None)

@@ -567,6 +567,7 @@ def test_help_of_a_cci_change_lists_its_exit_statuses(verb: str, capsys: pytest.
     ("arguments", "message"),
     [
         (["-a", "127.0.0.1:3260", "status"], "--array 127.0.0.1:3260: no such directory; expected iscsi://"),
+        (["-a", "127.0.0.1", "status"], "also needs the account that pairvol config profile prints"),
         (["-a", "iscsi://127.0.0.1:x", "status"], "the port must be a number"),
         (["-a", "iscsi://127.0.0.1:1", "status"], "cannot connect to 127.0.0.1:1"),
         (["-a", "iscsi://127.0.0.1:1", "pair", "wait", "p", "PAIRED"], "STATE: invalid choice: 'PAIRED'"),
