@@ -14,7 +14,7 @@ from initiator_shim.pair_control.display import PairUnit, as_json, select_by_nam
 from initiator_shim.pair_control.operations import find_pairs
 from storage_model.errors import UserError, suggest_name
 from storage_model.health.headline import select_volumes
-from storage_model.health.report import Health
+from storage_model.health.report import Health, list_names
 from storage_model.management.command import Request
 from storage_model.management.configuration import HEALTH
 from storage_model.management.pair import PAIR_USAGE, PairUsage, UsageRequest
@@ -102,7 +102,16 @@ async def find_selected(session: IscsiSession, args: argparse.Namespace) -> list
             raise UserError(f"volume {args.name} is local", fix=fix) from None
         if args.name is not None:
             await _check_not_elsewhere(session, args.name, args)
+            _check_not_a_site(units, args)
         raise
+
+
+def _check_not_a_site(units: list[PairUnit], args: argparse.Namespace) -> None:
+    """Raise UserError if NAME is a site. ``args.site_option`` is the command's option for a site, if it has one."""
+    if args.name and any(args.name in (unit.status.site, unit.status.peer_site) for unit in units):
+        groups = list_names(sorted({unit.status.group_name for unit in units}))
+        option = f", followed by {args.site_option} {args.name}" if "site_option" in args else ""
+        raise UserError(f"{args.name} is a site", fix=f"give a volume or a group ({groups}){option}")
 
 
 async def _check_not_elsewhere(session: IscsiSession, name: str, args: argparse.Namespace) -> None:

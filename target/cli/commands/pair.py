@@ -243,7 +243,7 @@ async def _resync(session: IscsiSession, units: list[PairUnit], args: argparse.N
 def _add_swap_arguments(parser: argparse.ArgumentParser) -> None:
     _add_common_arguments(parser)
     parser.add_argument("--to", metavar="SITE", help="the new primary site (default: this one)")
-    parser.set_defaults(force=False, incomplete=False, owner=None)
+    parser.set_defaults(force=False, incomplete=False, owner=None, site_option="--to")
 
 
 def _add_takeover_arguments(parser: argparse.ArgumentParser) -> None:

@@ -318,3 +318,9 @@ async def test_throttle_holds_a_copy_back_and_wait_reports_its_end(sites: Sites)
 async def test_wait_for_an_impossible_state_or_an_unknown_name_is_refused(sites: Sites) -> None:
     assert "db is not active/active, so it never becomes protected" in await sites.refuse("paris", "wait db protected")
     assert "did you mean log?" in await sites.refuse("paris", "wait logs")
+
+
+async def test_site_in_place_of_a_volume_is_explained(sites: Sites) -> None:
+    advice = "pairvol: paris is a site; give a volume or a group (db)"
+    assert await sites.refuse("berlin", "swap paris") == f"{advice}, followed by --to paris\n"
+    assert await sites.refuse("berlin", "resync paris") == f"{advice}\n"  # --from paris may be the wrong direction
