@@ -3,13 +3,16 @@
 from contextlib import suppress
 
 from storage_model.errors import UserError
+from storage_model.management.snapshot import SNAPSHOT_RESTORE
 from storage_model.management.volumes import VOLUME_LOCATE, VolumeLocateRequest, VolumeLocation
 from target.management.context import Context, handles
 from target.management.snapshots import has_snapshot, name_for_peer
 from target.management.volume.facts import VolumeRequest, inspect_site
 
 
-async def find_at_peer(context: Context, name: str, snapshot: str | None = None) -> UserError | None:
+async def find_at_peer(
+    context: Context, name: str, snapshot: str | None = None, *, command: str = ""
+) -> UserError | None:
     """Return an error that names the peer if it has the volume or snapshot that this site lacks, or else None."""
     array = context.array
     with suppress(UserError):  # there is no peer, it is not connected, or the name is malformed
@@ -20,7 +23,8 @@ async def find_at_peer(context: Context, name: str, snapshot: str | None = None)
                 return UserError(f"volume {name} exists only at {peer}, not at {context.site}", fix=fix)
         elif await has_snapshot(session, name_for_peer(array, name), snapshot):
             problem = f"snapshot {snapshot} of {name} exists only at {peer}, not at {context.site}"
-            return UserError(problem, fix=fix)
+            is_local_only = command == SNAPSHOT_RESTORE.name  # its --site is only a safeguard
+            return UserError(problem, fix=fix if is_local_only else f"repeat the command with --site {peer}")
     return None
 
 

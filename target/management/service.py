@@ -228,7 +228,7 @@ class ManagementService:
             if isinstance(error, UnknownName) and name in commands:
                 from target.management.other_site import find_at_peer  # see import_deferred_modules
 
-                raise await find_at_peer(context, error.name, error.snapshot) or error from None
+                raise await find_at_peer(context, error.name, error.snapshot, command=name) or error from None
             raise UserError.of(error) from None
         except Exception as error:  # a bug in a command must not stop the array
             failure = f"internal error: {type(error).__name__}: {error}"

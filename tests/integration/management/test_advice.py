@@ -43,3 +43,13 @@ async def test_malformed_address_is_named(berlin: ManagedSite) -> None:
         ("site set --portal 127.0.0.1", "127.0.0.2:0"),
     ):
         assert repr(value) in await refuse(berlin, f"{command} {value}")
+
+
+async def test_snapshot_at_the_peer_advises_site_option_if_that_works(berlin: ManagedSite) -> None:
+    await succeed(berlin, "volume add db 1M --active-passive")
+    await succeed(berlin, "host add iqn.2026-11.org.example:backup")
+    await succeed(berlin, "snapshot create db one --site paris")
+    assert "run the command there" in await refuse(berlin, "snapshot restore db one")
+    for command in ("export db one --host backup", "unexport db one", "delete db one --force"):
+        assert "repeat the command with --site paris" in await refuse(berlin, f"snapshot {command}")
+        await succeed(berlin, f"snapshot {command} --site paris")
