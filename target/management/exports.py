@@ -28,6 +28,7 @@ from target.configuration.config import check_iqn
 from target.iscsi.access import ALLOW_ALL, AccessRule
 from target.management.catalog.host_drop_in import NOBODY
 from target.management.context import Context, handles, step
+from target.management.hosts import expand_short_name
 from target.management.portals import list_portals
 from target.management.snapshots import execute_at_site, list_space_needs
 from target.scsi.unit.lun_mask import NO_RULES
@@ -139,15 +140,11 @@ def _find_host(context: Context, text: str) -> str:
         return check_iqn(name, "--host")
     in_rules = (normalise_name(rule.initiator) for rule in context.array.portal.access.rules)
     known = {each for each in in_rules if set(each).isdisjoint("*?[")} - reserved
-    match sorted(each for each in known if each.partition(":")[2] == name):
-        case [host]:
-            return host
-        case []:
-            hint = did_you_mean(name, {each.partition(":")[2] for each in known})
-            hint = hint or "; give its initiator name (iqn.…), or add it with pairvol host add"
-            raise UserError(f"--host {text[:40]}: no such host{hint}")
-        case hosts:
-            raise UserError(f"--host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
+    if host := expand_short_name(text, known):
+        return host
+    hint = did_you_mean(name, {each.partition(":")[2] for each in known})
+    hint = hint or "; give its initiator name (iqn.…), or add it with pairvol host add"
+    raise UserError(f"--host {text[:40]}: no such host{hint}")
 
 
 def _find_rule(context: Context, host: str) -> AccessRule:

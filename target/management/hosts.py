@@ -3,6 +3,7 @@
 They change the hosts of the catalog, also while the peer is not connected.
 """
 
+import logging
 import secrets
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
@@ -44,6 +45,8 @@ from target.management.catalog.host_drop_in import NOBODY, check_rules_can_chang
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, PeerUnavailable, handles, step
 from target.management.portals import list_portals
+
+log = logging.getLogger("pairvol.management")
 
 MUTUAL_USER = "pairvol"
 """The name with which both arrays authenticate in mutual CHAP."""
@@ -167,16 +170,27 @@ def _check_name(text: str) -> str:
     return name
 
 
+def expand_short_name(text: str, known: Collection[str]) -> str | None:
+    """Return the ``known`` initiator that has ``text`` after the colon, or None. Raises UserError if several do."""
+    name = normalise_name(text[:1024])
+    hosts = sorted(each for each in known if name and each.partition(":")[2] == name)
+    if len(hosts) > 1:
+        raise UserError(f"host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
+    return hosts[0] if hosts else None
+
+
 def _explain_unknown_host(text: str, known: Collection[str]) -> UserError:
-    """Return the error for a name that no host has. It may be the part of a host's name after the colon."""
-    matches = [each for each in known if each.partition(":")[2] == text]
-    return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], matches or known)}")
+    return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], known)}")
 
 
 def _check_existing_name(context: Context, text: str) -> str:
-    """Like ``_check_name``, but suggest the existing hosts for text that is not an iSCSI name."""
+    """Like ``_check_name``, but also accept the part of an existing host's name after the colon."""
     if not normalise_name(text[:1024]).startswith(("iqn.", "eui.", "naa.")):
-        raise _explain_unknown_host(text, context.catalog.version.catalog.hosts)
+        known = context.catalog.version.catalog.hosts
+        if name := expand_short_name(text, known):
+            log.info("host %s: selected as %r by %s", name, text, context.origin)  # for pairvol events IQN
+            return name
+        raise _explain_unknown_host(text, known)
     return _check_name(text)
 
 

@@ -53,3 +53,14 @@ async def test_snapshot_at_the_peer_advises_site_option_if_that_works(berlin: Ma
     for command in ("export db one --host backup", "unexport db one", "delete db one --force"):
         assert "repeat the command with --site paris" in await refuse(berlin, f"snapshot {command}")
         await succeed(berlin, f"snapshot {command} --site paris")
+
+
+async def test_short_name_selects_a_host_unless_it_is_ambiguous(berlin: ManagedSite) -> None:
+    first, second = "iqn.2026-11.org.example:node", "iqn.2026-11.com.example:node"
+    await succeed(berlin, f"host add {first}")
+    assert f"host {first}, near paris" in await succeed(berlin, "host set node --near paris")
+    assert "selected as 'node'" in await succeed(berlin, f"events {first}")
+    await succeed(berlin, f"host add {second}")
+    assert f"node is ambiguous; give one of {second}, {first}" in await refuse(berlin, "host remove node")
+    await succeed(berlin, f"host remove {first}")
+    assert second in await succeed(berlin, "host remove node")
