@@ -31,7 +31,7 @@ from initiator_shim.pair_control.takeover import TakeoverImpossible, TakeoverRes
 from storage_model.errors import UserError
 from storage_model.health.report import Kind
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.options.sizes import parse_copy_rate
+from storage_model.options.sizes import format_bytes, parse_copy_rate
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
@@ -308,7 +308,12 @@ async def _throttle(session: IscsiSession, units: list[PairUnit], args: argparse
         actions = (f"set the copy rate of {unit.status.volume_name} to {args.rate}" for unit in units)
         return print_plan(args, Plan(tuple(actions)))
     rate = parse_copy_rate(args.rate, "RATE")
-    return USER_ERROR if await set_copy_rate(session, units, rate, args.timeout_seconds, report) else OK
+    if await set_copy_rate(session, units, rate, args.timeout_seconds, report):
+        return USER_ERROR
+    if not args.json:
+        status, limit = units[0].status, f"at most {format_bytes(rate)}/s" if rate else "unlimited"
+        print(f"copy rate of {args.name}: {limit} while {status.sites.of(status.serial)} is the primary site")
+    return OK
 
 
 def _add_wait_arguments(parser: argparse.ArgumentParser) -> None:

@@ -304,7 +304,7 @@ async def test_throttle_holds_a_copy_back_and_wait_reports_its_end(sites: Sites)
         assert (await sites.a.write(DB, lba, b"x" * (1 << 20))).status == 0
     assert "would set the copy rate of log to 64K" in await sites.plan("berlin", "throttle db 64K")
     assert (await sites.a.status(DB)).copy_rate == 0
-    await sites.succeed("berlin", "throttle db 64K")
+    assert "at most 64.0 KiB/s while berlin is the primary" in await sites.succeed("berlin", "throttle db 64K")
     assert [(await sites.a.status(lun)).copy_rate for lun in LUNS] == 2 * [64 << 10]
 
     await sites.succeed("berlin", "resync db")
