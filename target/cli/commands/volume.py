@@ -144,6 +144,8 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
         lines.append(f"warning: {result.warning}")
     elif result.is_protected:
         lines.append("protected: if either site is lost, the other takes over")
+    elif result.state == PairState.PAIR.label:
+        lines.append(f"{result.state}: both sites have all data")
     return "\n".join(lines)
 
 

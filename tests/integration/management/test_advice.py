@@ -64,3 +64,8 @@ async def test_short_name_selects_a_host_unless_it_is_ambiguous(berlin: ManagedS
     assert f"node is ambiguous; give one of {second}, {first}" in await refuse(berlin, "host remove node")
     await succeed(berlin, f"host remove {first}")
     assert second in await succeed(berlin, "host remove node")
+
+
+async def test_active_passive_volume_reports_the_end_of_its_copy(berlin: ManagedSite) -> None:
+    assert "in sync" not in await succeed(berlin, "volume add db 1M")
+    assert (await succeed(berlin, "volume set db --active-passive")).endswith("in sync: both sites have all data\n")
