@@ -53,6 +53,10 @@ class UnknownName(UserError):
         self.snapshot = snapshot
 
 
+class NotConfirmed(UserError):
+    """The refusal of a command that has losses, but lacks ``--force``."""
+
+
 class LocalProtocolError(PairvolError):
     """A bug: local code used a protocol state machine in a way that its current state does not allow."""
 

@@ -2,7 +2,7 @@
 
 from enum import Enum
 
-from storage_model.errors import UserError
+from storage_model.errors import NotConfirmed
 from storage_model.formats import Message, Unsigned
 from storage_model.options.sizes import format_bytes
 
@@ -52,9 +52,9 @@ class Plan(Message, frozen=True):
         return Plan(tuple(actions), tuple(losses), self.space + other.space)
 
     def require_confirmation(self, *, is_forced: bool) -> None:
-        """Raise UserError, which lists the losses, if there are any and the command lacks ``--force``."""
+        """Raise NotConfirmed, which lists the losses, if there are any and the command lacks ``--force``."""
         if self.losses and not is_forced:
-            raise UserError(
+            raise NotConfirmed(
                 f"nothing was changed, because with this command {'; '.join(loss.text for loss in self.losses)}",
                 fix="to accept that, repeat it with --force",
             )

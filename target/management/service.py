@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from storage_model.errors import CheckCondition, PairvolError, UnknownName, UserError
+from storage_model.errors import CheckCondition, NotConfirmed, PairvolError, UnknownName, UserError
 from storage_model.management.events import make_printable
 from storage_model.protocol.management import (
     FIND_ADMIN_SOCKET,
@@ -224,7 +224,8 @@ class ManagementService:
         try:
             result = await command.execute(context, arguments)
         except (PairvolError, VolumeError, OSError) as error:
-            log.log(level, "%s by %s: failed: %s", label, context.origin, error)
+            outcome = "refused" if isinstance(error, NotConfirmed) else "failed"
+            log.log(level, "%s by %s: %s: %s", label, context.origin, outcome, error)
             if isinstance(error, UnknownName) and name in commands:
                 from target.management.other_site import find_at_peer  # see import_deferred_modules
 
