@@ -51,6 +51,9 @@ from target.cli.pair_steps import (
 from target.cli.peer_pairs import PeerPairs
 from target.cli.selection import add_json, add_name, fetch_health, fetch_problems, find_selected, refresh_status
 
+_SPLIT_EPILOG = """\
+The secondary replica keeps its data, so the split itself needs no --force. New writes have only one copy until you
+resume replication with pairvol pair resync NAME."""
 _RESYNC_EPILOG = """\
 A split volume resyncs from its primary site. After a failure, the arrays resync by themselves if that loses no
 acknowledged write. Otherwise pairvol health names the valid sources: choose one with --from.
@@ -390,6 +393,7 @@ COMMANDS = [
         "suspend replication; only the primary site gets new writes",
         _on_selected(_split),
         _add_split_arguments,
+        epilog=_SPLIT_EPILOG,
         sites=SiteRule.ANY,
         replaced_options={**_CCI_OPTIONS, "-rw": "--writable", "-S": "pairvol volume set NAME --local"},
     ),

@@ -136,7 +136,7 @@ example:
 
 def _add_export_arguments(parser: argparse.ArgumentParser) -> None:
     _add_names_and_site(parser)
-    host_help = "initiator name, or its part after the colon if the host has an access rule"
+    host_help = "a host that may log in (see pairvol host add): its initiator name, or the part after the colon"
     parser.add_argument("--host", dest="export_host", metavar="HOST", required=True, help=host_help)
     access = parser.add_mutually_exclusive_group()
     for flag, is_writable, text in (
