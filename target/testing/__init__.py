@@ -40,12 +40,13 @@ from storage_model.errors import UserError
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.scsi_sense import Sense, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
+from target.embedded.array import IscsiArray, Port, Snapshot
+from target.embedded.device import Device, Reply
+from target.embedded.faults import InjectedFault, UnusedFaultWarning
+from target.embedded.network import Link, Witness, running_witness
+from target.embedded.sites import ArrayPair, Site, StretchedPair
 from target.faults.history import RequestRecord
-from target.testing.array import IscsiArray, Port, Snapshot, start_array
-from target.testing.device import Device, Reply
-from target.testing.faults import InjectedFault, UnusedFaultWarning
-from target.testing.network import Link, Witness, running_witness
-from target.testing.sites import ArrayPair, Site, StretchedPair
+from target.testing.start import start_array
 
 __all__ = [
     "ArrayFactory",

@@ -17,7 +17,7 @@ from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
-FIXTURES = "target/testing/"
+FIXTURES = ("target/testing/", "target/embedded/")
 DEMO_AND_ITS_TESTS = (
     "scripts/failover_drill/",
     "tests/unit/scripts/failover_drill/",
@@ -210,7 +210,7 @@ def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
         "initiator_shim": {"target", "tests", "scripts"},
     }
     for imported in source.imports:
-        if source.path.startswith((FIXTURES, "target/cli/")) and imported.top == "initiator_shim":
+        if source.path.startswith((*FIXTURES, "target/cli/")) and imported.top == "initiator_shim":
             continue
         if imported.top in forbidden.get(source.package, ()):
             yield source.violation(
@@ -493,7 +493,7 @@ def errors_have_a_fix(source: SourceFile) -> Iterator[Violation]:
 
     An error that passes on a complete message has ``fix=""``. ``target.testing`` reports mistakes in code instead.
     """
-    for node in source.nodes if "UserError(" in source.text and not source.path.startswith("target/testing/") else ():
+    for node in source.nodes if "UserError(" in source.text and not source.path.startswith(FIXTURES) else ():
         is_bare = isinstance(node, ast.Call) and _dotted_name(node.func) == "UserError" and not node.keywords
         if is_bare and not _STATES_VALID_INPUT.search(ast.unparse(node)):
             yield source.violation(node, "this error has no fix: add fix= with a valid example or the next command.")

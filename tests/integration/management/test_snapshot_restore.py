@@ -25,6 +25,7 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
+from target.embedded.sites import ArrayPair, Site, StretchedPair
 from target.management.restore import _find_peer_effects
 from target.management.snapshots import list_abort_losses
 from target.management.volume.replace import check_source
@@ -32,7 +33,6 @@ from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory
 from target.testing import IscsiArray, start_array
-from target.testing.sites import ArrayPair, Site, StretchedPair
 from target.volumes.store_access import StoreUnresponsive
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, make_config, running, snapshot_and_overwrite
 

@@ -18,9 +18,9 @@ from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.array.peer import Peer
 from target.configuration.config import ArrayConfig, parse_config
+from target.embedded.array import IscsiArray
+from target.embedded.network import Link, Witness, reserve_port
 from target.replication.control.control import PairControl
-from target.testing.array import IscsiArray
-from target.testing.network import Link, Witness, reserve_port
 
 _T = TypeVar("_T")
 

@@ -1,32 +1,26 @@
 """An array in a thread of the test process, with its ports and its faults. [IO]"""
 
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Self
 
 from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError
 from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_fault
-from storage_model.options.address import format_address
 from storage_model.options.secret import make_secret
 from storage_model.process.loop_thread import LoopThread
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
-from target.cli.commands.serve import load_configuration
 from target.configuration.config import ArrayConfig
-from target.configuration.portals import MAX_PORTAL_GROUPS
+from target.embedded.device import Device
+from target.embedded.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
-from target.testing.device import Device
-from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
-DEFAULT_VOLUMES = ("64MiB",)
 _HOST_PREFIX = "iqn.2026-11.org.pairvol:"
 
 
@@ -143,7 +137,7 @@ class IscsiArray:
         """
         target_port = self.ports[0] if port is None else self.port(port)
         name = host if host.startswith(("iqn.", "eui.", "naa.")) else _HOST_PREFIX + host
-        credentials = self._chap if chap is None else _make_credentials(chap)
+        credentials = self._chap if chap is None else make_credentials(chap)
         url = f"iscsi://{target_port.address}/{self.iqn}/{lun}"
         clear = partial(self._clear_unit_attentions, name) if clear_unit_attention else None
         return self._exit_stack.enter_context(Device(url, name, timeout, credentials, digests, clear))
@@ -304,66 +298,9 @@ class Port:
         return f"<Port {self.number} at {self.address}>"
 
 
-def start_array(
-    volumes: str | Sequence[str] = DEFAULT_VOLUMES,
-    access: str | Sequence[str] = (),
-    *,
-    ports: int = 1,
-    address: str = "127.0.0.1",
-    chap: Sequence[str] | None = None,
-    login: Mapping[str, str | int | bool] | None = None,
-    iqn: str | None = None,
-    record: bool = True,
-) -> IscsiArray:
-    """Start an array on free TCP ports. The caller must close it. Raises UserError.
-
-    - ``volumes``: one ``--volume`` value such as ``"1GiB,block=4096"``, or a list of them. LUNs are numbered from 0.
-    - ``access``: one ``--access`` value such as ``"read-only"``, or a list of them.
-    - ``ports``, ``address``: the number of target ports, and the IP address at which they listen.
-    - ``chap``: ``(user, secret)``, or ``(user, secret, target user, target secret)`` for mutual CHAP.
-    - ``login``: the target's values for login keys, such as ``{"MaxBurstLength": 4096}``.
-    - ``iqn``: the name of the target, which by default is unique.
-    - ``record``: False disables ``commands``, ``requests`` and ``power_cut``, and saves up to half of the CPU time.
-    """
-    if not isinstance(ports, int) or not 1 <= ports <= MAX_PORTAL_GROUPS:
-        raise UserError(f"ports={ports!r} must be a number from 1 to {MAX_PORTAL_GROUPS}")
-    credentials = None if chap is None else _make_credentials(chap)
-    arguments = [f"--portal={format_address((address, 0))},{number}" for number in range(1, ports + 1)]
-    arguments += [f"--volume={volume}" for volume in _as_list(volumes)]
-    arguments += [f"--login={key}={_format_login_value(value)}" for key, value in (login or {}).items()]
-    arguments += ["--allow-faults", *([f"--iqn={iqn}"] if iqn else [])]
-    with _writing_secrets(credentials) as chap_settings:
-        rules = _as_list(access) or (["initiator=*"] if credentials else [])
-        arguments += [f"--access={rule}{chap_settings}" for rule in rules]
-        return IscsiArray(load_configuration(arguments)[0], record=record, chap=credentials)
-
-
-def _as_list(values: str | Sequence[str]) -> list[str]:
-    return list(values) if isinstance(values, list | tuple) else [str(values)]
-
-
-def _format_login_value(value: str | int | bool) -> str:
-    return ("Yes" if value else "No") if isinstance(value, bool) else str(value)
-
-
-def _make_credentials(chap: Sequence[str]) -> ChapCredentials:
+def make_credentials(chap: Sequence[str]) -> ChapCredentials:
+    """Convert the ``chap`` argument of a test. Raises UserError."""
     if isinstance(chap, str) or len(chap) not in (2, 4) or not all(isinstance(each, str) for each in chap):
         raise UserError("chap must be (user, secret), or (user, secret, target user, target secret) for mutual CHAP")
     secrets = [make_secret(each.encode(), "chap") for each in chap[1::2]]
     return ChapCredentials(chap[0], secrets[0], *((chap[2], secrets[1]) if len(chap) == 4 else (None, None)))
-
-
-@contextmanager
-def _writing_secrets(chap: ChapCredentials | None) -> Iterator[str]:
-    """Store the secrets in temporary files, and yield the settings that add them to an access rule."""
-    if chap is None:
-        yield ""
-        return
-    with TemporaryDirectory() as directory:
-        settings = ""
-        for kind, user, secret in (("chap", chap.user, chap.secret), ("mutual", chap.target_user, chap.target_secret)):
-            if secret is not None:
-                (file := Path(directory, kind)).touch(0o600)
-                file.write_bytes(secret.value)
-                settings += f",{kind}-user={user},{kind}-secret-file={file}"
-        yield settings
