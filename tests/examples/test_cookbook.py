@@ -6,7 +6,7 @@ to ``array.url`` instead of calling ``device()``. A comment names the public bug
 
 import pytest
 
-from target.testing import (
+from pairvol.testing import (
     ArrayFactory,
     CommandTimeout,
     Device,

@@ -21,10 +21,10 @@ def output(*arguments: str | Path) -> str:
 
 @pytest.fixture(scope="module")
 def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Create a virtual environment and install the wheel without extras."""
+    """Create a virtual environment and install the wheel without extras, and pytest."""
     prefix = tmp_path_factory.mktemp("installed")
     output(sys.executable, "-m", "venv", "--without-pip", prefix)
-    output(sys.executable, "-m", "pip", "--python", prefix / "bin/python", "install", ROOT)
+    output(sys.executable, "-m", "pip", "--python", prefix / "bin/python", "install", ROOT, "pytest")
     return prefix
 
 
@@ -34,13 +34,53 @@ def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
     assert "configuration is valid" in output(pairvol, "config", "check", "--config", config, "--portal", "127.0.0.1:0")
 
 
-def test_fixtures_need_only_pytest(prefix: Path, tmp_path: Path) -> None:
-    output(sys.executable, "-m", "pip", "--python", prefix / "bin/python", "install", "pytest")
-    (tmp_path / "conftest.py").write_text('pytest_plugins = ["target.testing"]')
-    (tmp_path / "test_it.py").write_text(
-        "def test_it(iscsi_array, stretched_pair): assert iscsi_array.device().send(bytes(6)).is_good"
-    )
-    assert "1 passed" in output(prefix / "bin/pytest", tmp_path)
+USES_FIXTURES = """
+def test_it(iscsi_array, stretched_pair):
+    import pairvol.testing, target.array.array
+    assert isinstance(iscsi_array, pairvol.testing.IscsiArray) and iscsi_array.device().send(bytes(6)).is_good
+    assert type(target.array.array.__loader__).__name__ == "SourceFileLoader"  # pytest has not rewritten it
+"""
+USES_NO_FIXTURE = """
+def test_other():
+    import sys
+    assert not {"target", "storage_model", "initiator_shim", "pairvol.testing"} & sys.modules.keys()
+"""
+
+
+def run_in_project(project: Path, files: dict[str, str], python: str | Path, *arguments: str) -> str:
+    """Create a user's project, run a Python module in it without PYTHONPATH, and return the output."""
+    for name, text in files.items():
+        (project / name).parent.mkdir(parents=True, exist_ok=True)
+        (project / name).write_text(text)
+    command = [python, "-E", "-m", *arguments]
+    return subprocess.run(command, cwd=project, stdout=subprocess.PIPE, text=True, timeout=300).stdout
+
+
+@pytest.mark.parametrize("build_files", [{}, {"target/debug/program": ""}], ids=["plain", "cargo"])
+def test_fixtures_load_by_themselves_on_first_use(build_files: dict[str, str], prefix: Path, tmp_path: Path) -> None:
+    files = {"test_it.py": USES_NO_FIXTURE + USES_FIXTURES, **build_files}
+    assert "2 passed in" in run_in_project(tmp_path, files, prefix / "bin/python", "pytest", "-Werror")
+
+
+@pytest.mark.parametrize("module", ["target.testing", "pairvol.testing"])
+def test_pytest_plugins_line_is_harmless(module: str, prefix: Path, tmp_path: Path) -> None:
+    files = {"conftest.py": f"pytest_plugins = [{module!r}]", "test_it.py": "def test_it(iscsi_array): pass"}
+    assert "1 passed in" in run_in_project(tmp_path, files, prefix / "bin/python", "pytest", "-Werror")
+
+
+@pytest.mark.parametrize("name", ["target.py", "target/__init__.py"])
+def test_own_target_module_fails_only_the_fixture_with_one_line(name: str, prefix: Path, tmp_path: Path) -> None:
+    files = {"test_it.py": USES_NO_FIXTURE + USES_FIXTURES, name: ""}
+    printed = run_in_project(tmp_path, files, prefix / "bin/python", "pytest")
+    assert "1 passed, 1 error" in printed
+    assert re.search(f"_\npairvol: .*/{name} hides pairvol's package 'target'; rename it.*\n=", printed)
+
+
+def test_mypy_knows_the_public_types(prefix: Path, tmp_path: Path) -> None:
+    files = {"use.py": "from pairvol.testing import start_array\nreveal_type(start_array().url)", "target/debug/a": ""}
+    options = "--strict", f"--python-executable={prefix}/bin/python"
+    printed = run_in_project(tmp_path, files, sys.executable, "mypy", *options, "use.py")
+    assert 'str"' in printed and "Success" in printed
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,10 @@
-"""Arguments that a new user of ``target.testing`` is likely to try: each one works, or its error gives the fix."""
+"""Arguments that a new user of ``pairvol.testing`` is likely to try: each one works, or its error gives the fix."""
 
 from typing import Any
 
 import pytest
 
-from target.testing import ArrayFactory, TaskFunction, TaskFunctionResponse, UserError
+from pairvol.testing import ArrayFactory, TaskFunction, TaskFunctionResponse, UserError
 from tests.support.fault_commands import read, read_cdb
 
 

@@ -1,4 +1,4 @@
-"""``target.testing``, the API for the test suites of other projects."""
+"""``pairvol.testing``, the API for the test suites of other projects."""
 
 import json
 import os
@@ -17,8 +17,8 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pyscsi_commands import Reserve6
 from initiator_shim.pyscsi_device import ReservationConflict
+from pairvol.testing import ArrayPair, IscsiArray, running_witness, start_array
 from storage_model.errors import UserError
-from target.testing import ArrayPair, IscsiArray, running_witness, start_array
 
 READ_10 = bytes.fromhex("28000000000000000100")
 

@@ -1,0 +1,1 @@
+"""The public Python API of pairvol. See ``pairvol.testing``."""
