@@ -11,6 +11,7 @@ from storage_model.standards.scsi_sense import SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 
 MAX_FAULTS = 1024
+MAX_REPLY_BYTES = 64 << 10
 MAX_SECONDS = 3600.0
 """The limit for a delay, a duration and the length of a power cut."""
 _SUCCESSFUL_KEYS = (SenseKey.NO_SENSE, SenseKey.RECOVERED_ERROR, SenseKey.COMPLETED)
@@ -33,6 +34,8 @@ class Effect(Enum):
     """The command transfers less data than requested, and reports the residual."""
     CORRUPT = "corrupt"
     """The command returns or stores wrong data, with GOOD status."""
+    REPLY = "reply"
+    """The command is not executed, and returns given data with GOOD status."""
     POWER_CUT = "power-cut"
     """The array loses its sessions, its unflushed writes and its volatile state instead of executing the request."""
     DISCONNECT = "disconnect"
@@ -67,6 +70,8 @@ class Request:
     port: int
     lun: int | None = None
     ranges: Iterable[tuple[int, int]] = ()
+    page: tuple[int, int] | None = None
+    """The page code and subpage code of a command that reads a VPD, mode or log page."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +83,13 @@ class Match:
     host: str | None = None
     port: int | None = None
     lun: int | None = None
+    page: tuple[int, int] | None = None
 
     def includes(self, request: Request) -> bool:
         return (
             request.type in self.types
             and (self.lun in (None, request.lun) or request.type in WITHOUT_LUN)
+            and self.page in (None, request.page)
             and self.port in (None, request.port)
             and (self.host is None or matches_host(self.host, request.initiator_name))
             and (self.blocks is None or self.first_block(request.ranges) is not None)
@@ -136,6 +143,7 @@ class Fault:
       None, the error depends on the request.
     - ``seconds`` (DELAY, POWER_CUT): the length of the delay or of the outage.
     - ``length_bytes`` (SHORT): the amount of data that is transferred.
+    - ``data`` (REPLY): the Data-In, before it is cut to the allocation length.
     - ``argument``: "before" or "after" (DISCONNECT), "header" or "data" (BAD_DIGEST), or ``host:port`` (REDIRECT).
     """
 
@@ -147,6 +155,7 @@ class Fault:
     sense: tuple[int, int] | None = None
     seconds: float = 0.0
     length_bytes: int = 0
+    data: bytes = b""
     argument: str = ""
 
     @property

@@ -118,6 +118,16 @@ WITH_DATA_IN = _families(
     " REPORT LUNS, REPORT TARGET PORT GROUPS, REPORT SUPPORTED OPERATION CODES, PERSISTENT RESERVE IN,"
     " REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS, RECEIVE COPY RESULTS, PAIR CONTROL IN"
 )
+WITH_PAGE = _families("INQUIRY, MODE SENSE, LOG SENSE")
+_ALLOCATION_BY_CDB_LENGTH = {6: slice(4, 5), 10: slice(7, 9), 12: slice(6, 10), 16: slice(10, 14)}
+_ALLOCATION_FIELDS = {
+    code: {"INQUIRY": slice(3, 5), "READ BUFFER": slice(6, 9)}.get(
+        each.family, _ALLOCATION_BY_CDB_LENGTH[scsi_cdb.cdb_length(code)]
+    )
+    for (code, _), each in COMMANDS.items()
+    if code and each in WITH_DATA_IN - READS and code != OperationCode.READ_CAPACITY_10
+}
+"""The ALLOCATION LENGTH field by operation code. All but two commands use the typical CDBs of SPC-4 4.2.2."""
 _SESSION_REQUESTS = (LOGIN, DISCOVERY, NOP, NOP_REPLY, LOGOUT)
 ALL_REQUESTS = frozenset((*COMMANDS.values(), *TASK_FUNCTIONS.values(), *_SESSION_REQUESTS))
 WITHOUT_LUN = frozenset(
@@ -149,6 +159,19 @@ def list_block_ranges(cdb: bytes, data_out: bytes | bytearray | memoryview) -> l
     return [(lba, blocks)]
 
 
+def decode_page(cdb: bytes) -> tuple[int, int] | None:
+    """Return the page and subpage code of a command in ``WITH_PAGE``. None for others, and for a standard INQUIRY."""
+    if cdb[0] == OperationCode.INQUIRY:
+        return (cdb[2], 0) if cdb[1] & 1 else None
+    return (cdb[2] & 0x3F, cdb[3]) if identify_command(cdb) in WITH_PAGE else None
+
+
+def decode_allocation_length(cdb: bytes) -> int | None:
+    """Return the allocation length in bytes, or None if the CDB has none or its layout is unknown."""
+    field = _ALLOCATION_FIELDS.get(cdb[0])
+    return None if field is None else int.from_bytes(cdb[field])
+
+
 def normalise_words(name: str) -> str:
     """Reduce a name to its upper-case letters and digits, so that ``read_10`` equals ``READ(10)``."""
     return re.sub("[^A-Z0-9]", "", name.upper())
@@ -172,18 +195,16 @@ def select_requests(text: str) -> frozenset[RequestType]:
     """Return the requests that a class, a name or an operation code selects. Raises UserError.
 
     Examples: ``read``, ``MODE SENSE``, ``READ(10)``, ``PERSISTENT RESERVE OUT/PREEMPT``, ``0x28``, ``0x9e/0x10``.
+    A code can also select a command that the array does not implement, which is not in ``ALL_REQUESTS``.
     """
     if codes := re.fullmatch(r"(?:0x)?([0-9a-f]{1,2})h?(?:/(?:0x)?([0-9a-f]{1,2})h?)?", text, re.IGNORECASE):
         if not re.match("0x|..?h", text, re.IGNORECASE):
             raise UserError(f"on={text} is ambiguous", fix="write an operation code in hexadecimal, as 0x28 or 28h")
-        code, action = (part and int(part, 16) for part in codes.groups())
+        code, action = int(codes[1], 16), int(codes[2], 16) if codes[2] else None
         found = frozenset(each for key, each in COMMANDS.items() if key[0] == code and action in (None, key[1]))
-        if not found:
-            raise UserError(
-                f"on={text}: the array does not implement this command, and always rejects it",
-                fix="choose another, such as on=read",
-            )
-        return found
+        if action is not None and (code not in _SERVICE_ACTIONS or action > 0x1F):
+            raise UserError(f"on={text}: the array knows no such service action", fix=f"use on=0x{code:02X}")
+        return found or frozenset({identify_command(bytes((code, action or 0)))})
     index = _index_names()
     for name, requests in index.items():
         if normalise_words(name) == normalise_words(text):

@@ -10,7 +10,16 @@ from enum import IntEnum
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.faults import requests
-from storage_model.faults.fault import MAX_FAULTS, MAX_SECONDS, Effect, Fault, Match, Schedule, matches_host
+from storage_model.faults.fault import (
+    MAX_FAULTS,
+    MAX_REPLY_BYTES,
+    MAX_SECONDS,
+    Effect,
+    Fault,
+    Match,
+    Schedule,
+    matches_host,
+)
 from storage_model.faults.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.options.address import format_address, split_address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
@@ -28,12 +37,13 @@ _EFFECT_USAGE = {
     "lose-reply": "lose-reply",
     "short": "short=BYTES",
     "corrupt": "corrupt",
+    "reply": "reply[=HEX]",
     "power-cut": "power-cut[=SECONDS]",
     "disconnect": "disconnect[=before|after]",
     "bad-digest": "bad-digest=header|data",
     "redirect": "redirect=HOST:PORT",
 }
-_KEYS = "on lba blocks host port lun times after every duration probability seed sense status".split()
+_KEYS = "on lba blocks page host port lun times after every duration probability seed sense status".split()
 _ERROR_CODES: dict[RequestKind, list[IntEnum]] = {
     RequestKind.COMMAND: [each for each in ScsiStatus if each],
     RequestKind.TASK_MANAGEMENT: [each for each in TaskFunctionResponse if each],
@@ -126,9 +136,21 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
         case "short", str():
             length = _parse_int(name, value, 0, 0xFFFFFFFF)
             return replace(build(requests.WITH_DATA_IN | requests.PLAIN_WRITES), length_bytes=length)
+        case "reply", _:
+            return replace(build(requests.WITH_DATA_IN), data=_parse_reply(value))
         case "redirect", str():
             return replace(build(frozenset({requests.LOGIN})), argument=parse_portal(value))
     raise UserError(f"invalid fault kind {field!r}", fix=f"use {_EFFECT_USAGE[name]}")
+
+
+def _parse_reply(text: str) -> bytes:
+    try:
+        data = bytes.fromhex(text)
+    except ValueError:
+        raise UserError(f"reply={text[:40]} is invalid", fix="give pairs of hexadecimal digits, as in 00 80") from None
+    if len(data) > MAX_REPLY_BYTES:
+        raise UserError(f"reply has {len(data)} bytes", fix=f"give at most {MAX_REPLY_BYTES}")
+    return data
 
 
 def parse_portal(text: str) -> str:
@@ -151,12 +173,14 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
         first = _parse_int("lba", options["lba"], 0, _MAX_LBA)
         blocks = range(first, first + _parse_int("blocks", options.get("blocks", "1"), 1, _MAX_LBA))
     types = frozenset[RequestType]()
-    for name in options.get("on", _default_on(fault)).split("+"):
-        selected = _narrow(select_requests(name.strip()), fault.match.types, fault.text.partition(",")[0], name)
+    for name in (options.get("on") or _default_on(fault)).split("+"):
+        selected = _select_for_effect(fault, name.strip())
+        if "page" in options:
+            selected = _narrow(selected, requests.WITH_PAGE, "page", name)
         if blocks is not None:
             selected = _narrow(selected, requests.WITH_LBA, "lba", name)
         if "lun" in options:
-            selected = _narrow(selected, requests.ALL_REQUESTS - requests.WITHOUT_LUN, "lun", name)
+            selected = _narrow(selected, (requests.ALL_REQUESTS | selected) - requests.WITHOUT_LUN, "lun", name)
         types |= selected
     if "lun" in options:
         named = _parse_int("lun", options["lun"], 0, 0x3FFF)
@@ -164,7 +188,28 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
             raise UserError(f"lun={named} contradicts LUN {lun}, for which the fault is set", fix="omit lun")
         lun = named
     port = _parse_int("port", options["port"], 1, 0xFFFF) if "port" in options else None
-    return Match(types, blocks, _parse_host(options["host"]) if "host" in options else None, port, lun)
+    page = _parse_page(options["page"], types) if "page" in options else None
+    return Match(types, blocks, _parse_host(options["host"]) if "host" in options else None, port, lun, page)
+
+
+def _select_for_effect(fault: Fault, name: str) -> frozenset[RequestType]:
+    """Return the requests of ``on=name`` to which the effect of ``fault`` can apply. Raises UserError."""
+    selected, is_reply = select_requests(name), fault.effect is Effect.REPLY
+    if selected <= requests.ALL_REQUESTS:
+        return _narrow(selected, fault.match.types, "reply" if is_reply else fault.text.partition(",")[0], name)
+    if not is_reply:
+        raise UserError(
+            f"on={name}: the array does not implement this command, and always rejects it",
+            fix="choose another, such as on=read, or use the fault kind reply",
+        )
+    return selected
+
+
+def _parse_page(text: str, types: frozenset[RequestType]) -> tuple[int, int]:
+    """Parse ``PAGE[/SUBPAGE]``. Only a VPD page has a code of eight bits, and it has no subpages."""
+    page, has_subpage, subpage = text.partition("/")
+    limits = (0xFF, 0) if any(each.name == "INQUIRY" for each in types) else (0x3F, 0xFF)
+    return _parse_int("page", page, 0, limits[0]), _parse_int("subpage", subpage if has_subpage else "0", 0, limits[1])
 
 
 def _parse_host(text: str) -> str:
@@ -181,6 +226,8 @@ def _parse_host(text: str) -> str:
 
 
 def _default_on(fault: Fault) -> str:
+    if fault.effect is Effect.REPLY:
+        raise UserError("reply requires the command, such as on=INQUIRY")
     if fault.effect is Effect.REDIRECT:
         return "login"
     if fault.effect in (Effect.SHORT, Effect.CORRUPT) or fault.argument == "data":

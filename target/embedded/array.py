@@ -13,6 +13,7 @@ from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_fault
 from storage_model.options.secret import make_secret
 from storage_model.process.loop_thread import LoopThread
+from storage_model.volume import Buffer
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
 from target.configuration.config import ArrayConfig
@@ -175,6 +176,14 @@ class IscsiArray:
         """Hold requests until the ``with`` block ends or the fault is removed. A held command can be aborted."""
         return self.fault("hang", on=on, **options)
 
+    def reply(self, on: Option, *, data: bytes = b"", page: Option = None, **options: Option) -> InjectedFault:
+        """Answer commands with GOOD status and ``data``, cut to the allocation length, instead of executing them.
+
+        ``data`` is the whole response with its header, at most 64 KiB. ``page`` is a VPD, mode or log page code, or
+        ``(page, subpage)``. ``on`` can be an operation code that the array does not implement.
+        """
+        return self.fault(f"reply={_check_bytes(data).hex()}", on=on, page=page, **options)
+
     def heal(self) -> None:
         """Remove all faults, and start the requests that they delay or hold."""
         faults = self._testbed.faults
@@ -296,6 +305,12 @@ class Port:
 
     def __repr__(self) -> str:
         return f"<Port {self.number} at {self.address}>"
+
+
+def _check_bytes(data: Buffer) -> bytes:
+    if not isinstance(data, bytes | bytearray | memoryview):
+        raise UserError(f"data must be bytes, such as bytes.fromhex('00 80'), not {type(data).__name__}")
+    return bytes(data)
 
 
 def make_credentials(chap: Sequence[str]) -> ChapCredentials:

@@ -79,10 +79,12 @@ def _format_value(key: str, value: Option) -> str:
     match key, value:
         case _, Enum():
             return value.name.replace("_", " ")
-        case "on" | "status", int():
+        case "on" | "status" | "page", int():
             return f"0x{value:02X}"
         case "on", [*names]:
             return "+".join(_format_value(key, name) for name in names)
+        case "page", [*codes]:
+            return "/".join(_format_value(key, code) for code in codes)
         case "sense", (int(sense_key), int(asc_ascq)) if asc_ascq > 0xFF or not asc_ascq:
             return f"{sense_key:X}/{asc_ascq >> 8:02X}/{asc_ascq & 0xFF:02X}"
         case "sense", [*numbers]:

@@ -38,7 +38,7 @@ from target.scsi.check_condition import build_check_condition, end_task, map_vol
 from target.scsi.commands.block import synchronize_cache
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.fast_path_unit import FastPathUnit
-from target.scsi.fault_effects import inject_faults
+from target.scsi.fault_effects import inject_faults, make_row_for_reply
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.alua_report import announce_change, announce_changes
@@ -453,7 +453,7 @@ class DeviceServer:
             if attention is not None and attention in RESET_CONDITIONS:
                 raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
             if row is None:
-                raise unsupported_command(ROWS_BY_OPCODE[cdb[0]] is not None)
+                row = make_row_for_reply(self.faults, task, unsupported_command(ROWS_BY_OPCODE[cdb[0]] is not None))
             status = self._admission.check(lu, nexus, row, cdb, attention)
         except CheckCondition as error:
             if error.sense_key == SenseKey.UNIT_ATTENTION:

@@ -12,13 +12,14 @@ from storage_model.errors import CheckCondition
 from storage_model.faults import requests
 from storage_model.faults.fault import Effect, Fault, Request
 from storage_model.protocol.pair_cdb import PairOut
-from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_cdb import OperationCode, cdb_length
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, OutcomeUnknown, VolumeError
 from target.faults.injector import FaultInjector, SetFault
 from target.scsi.check_condition import build_check_condition, map_volume_error
 from target.scsi.unit.command_context import CommandContext
+from target.scsi.unit.command_row import CommandRow, DataDirection, MediumAccess, ReservationRule
 from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, InjectedOutcome, ScsiTask, TaskOutcome
 
 Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
@@ -32,7 +33,38 @@ _KEYS_WITH_LBA = (SenseKey.RECOVERED_ERROR, SenseKey.MEDIUM_ERROR, SenseKey.HARD
 def describe_command(task: ScsiTask) -> Request:
     cdb = task.cdb.ljust(16, b"\0")
     ranges = requests.list_block_ranges(cdb, task.data_out)
-    return Request(requests.identify_command(cdb), task.nexus.initiator_name, task.nexus.target_port, task.lun, ranges)
+    nexus, page = task.nexus, requests.decode_page(cdb)
+    return Request(requests.identify_command(cdb), nexus.initiator_name, nexus.target_port, task.lun, ranges, page)
+
+
+def make_row_for_reply(faults: FaultInjector, task: ScsiTask, rejection: CheckCondition) -> CommandRow:
+    """Return a row that admits an unsupported command if a ``reply`` fault matches it. Otherwise raise ``rejection``.
+
+    The row accepts every CDB bit. Reservations treat the command as a write, unless it only returns data.
+    """
+
+    def reject(context: CommandContext) -> TaskOutcome:  # the schedule of the fault has skipped this command
+        raise rejection
+
+    replies = (each.fault for each in faults.active if each.fault.effect is Effect.REPLY)
+    if not any(fault.match.includes(describe_command(task)) for fault in replies):
+        raise rejection
+    bits = b"\xff" * cdb_length(task.cdb[0])
+    rule = ReservationRule.READ if task.data_in_length else ReservationRule.WRITE
+    return CommandRow(
+        operation_code=task.cdb[0],
+        service_action=None,
+        name="injected reply",
+        handler=reject,
+        usage=bits,
+        ignored_bits=bits,
+        rejected_bits=bytes(len(bits)),
+        direction=DataDirection.IN,
+        medium=MediumAccess.NONE,
+        reservation_rule=rule,
+        timeout_seconds=0,
+        reports_unit_attention=True,
+    )
 
 
 def inject_faults(faults: FaultInjector, context: CommandContext, execute: Execute) -> Awaitable[TaskOutcome] | None:
@@ -66,6 +98,8 @@ class _FaultyCommand:
         if fault.effect in (Effect.SHORT, Effect.CORRUPT):
             in_cdb = (blocks * self._lu.block_length for _, blocks in self._request.ranges)
             return min([len(task.data_out) or task.data_in_length, *in_cdb]) > fault.length_bytes
+        if fault.effect is Effect.REPLY and task.cdb[0] == OperationCode.INQUIRY:
+            return fault.match.page == self._request.page  # standard INQUIRY data is no VPD page
         if fault.effect is Effect.BAD_DIGEST:
             has_segment = fault.argument == "header" or task.data_in_length > 0
             return has_segment and self._faults.environment.uses_digest(task.nexus, fault.argument)
@@ -99,6 +133,8 @@ class _FaultyCommand:
         match fault.effect:
             case Effect.FAIL:
                 return await self._fail(fault)
+            case Effect.REPLY:
+                return self._reply(fault.data)
             case Effect.SHORT:
                 return await self._shorten(fault.length_bytes)
             case Effect.CORRUPT:
@@ -162,6 +198,14 @@ class _FaultyCommand:
             return CheckCondition(SenseKey.HARDWARE_ERROR, AscAscq.INTERNAL_TARGET_FAILURE)
         failure = MediumFailure("injected fault", offset_bytes=None if lba is None else lba * self._lu.block_length)
         return map_volume_error(failure, self._task, self._lu)
+
+    def _reply(self, data: bytes) -> TaskOutcome:
+        task = self._task
+        limit = requests.decode_allocation_length(task.cdb.ljust(16, b"\0"))
+        if limit is None:
+            limit = next((blocks * self._lu.block_length for _, blocks in self._request.ranges), task.data_in_length)
+        data = data[:limit]
+        return TaskOutcome(data_in=data, transfer_length_bytes=len(data or task.data_out))
 
     async def _shorten(self, length_bytes: int) -> TaskOutcome:
         if self._request.type in requests.PLAIN_WRITES:

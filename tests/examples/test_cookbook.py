@@ -209,6 +209,20 @@ def test_delayed_reserve_loses_the_race(iscsi_array: IscsiArray) -> None:
     assert slow.result().status == ScsiStatus.RESERVATION_CONFLICT
 
 
+# Replies, data and volumes
+
+
+def test_disk_reports_another_wwid(iscsi_array: IscsiArray) -> None:
+    page = bytes.fromhex("00 83 000c  01 03 00 08 3000000000000001")  # one locally assigned NAA designator
+    iscsi_array.reply(on="INQUIRY", page=0x83, data=page)
+    assert iscsi_array.device().send("12 01 83 00ff 00", read=255).data == page
+
+
+def test_vendor_specific_command_gets_a_reply(iscsi_array: IscsiArray) -> None:
+    iscsi_array.reply(on=0xE7, data=b"firmware 1.2")
+    assert iscsi_array.device().send("e7 00 00 00 00 00", read=64).data == b"firmware 1.2"
+
+
 # Two sites
 
 

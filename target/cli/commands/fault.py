@@ -26,6 +26,7 @@ effects:
   delay=SECONDS, hang        start the request late; start it when the fault is removed
   ignore, lose-reply         neither execute nor answer the request; execute it without an answer
   short=BYTES, corrupt       transfer less data; return or store wrong data
+  reply[=HEX]                return this data instead of executing the command
   disconnect[=before|after]  reset the TCP connection before or after the execution
   bad-digest=header|data     answer with a wrong digest
   redirect=HOST:PORT         redirect the login
@@ -34,7 +35,7 @@ effects:
 options that select requests:
   on=NAME[+NAME...]          read, write, flush, any, a command, an operation code, a task management function,
                              login, discovery, nop, nop-reply or logout (default: read+write)
-  lba=N, blocks=N, host=NAME, port=N
+  lba=N, blocks=N, page=N[/N], host=NAME, port=N
 
 options that schedule the fault:
   times=N, after=N, every=N, duration=SECONDS, probability=P, seed=N
