@@ -162,11 +162,13 @@ class ServedVolume:
         """Return the unpaired LU with its persistent reservations. It accepts APTPL only if they can persist."""
         config, backend, snapshots, storage = self.config, self.backend, self._context.snapshots, self._context.storage
         reservations = VolumeReservationStore(storage.metadata, backend.volume_id)
+        # Under fault injection, power cuts are simulated, so the metadata in memory survives them.
+        can_persist = (backend.persistent_id and storage.is_durable) or self._context.server.faults.allows_set_faults
         unit = LogicalUnit(
             config.lun,
             backend.decrypt(self.filter),
             make_identity(config, storage.metadata.wwid_for(backend.volume_id)),
-            reservation_store=reservations if backend.persistent_id and storage.is_durable else None,
+            reservation_store=reservations if can_persist else None,
             write_protected=config.write_protected,
             removable=config.removable,
             thin=config.thin,

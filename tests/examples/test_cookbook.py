@@ -209,6 +209,15 @@ def test_delayed_reserve_loses_the_race(iscsi_array: IscsiArray) -> None:
     assert slow.result().status == ScsiStatus.RESERVATION_CONFLICT
 
 
+@pytest.mark.parametrize("aptpl", [False, True])
+def test_registration_survives_a_power_cut_only_with_aptpl(iscsi_array: IscsiArray, aptpl: bool) -> None:
+    register, read_keys, key = "5f 00 00 0000 00000018 00", "5e 00 0000000000 0010 00", b"some key"
+    assert iscsi_array.device().send(register, write=bytes(8) + key + bytes([0, 0, 0, 0, aptpl, 0, 0, 0])).is_good
+    iscsi_array.power_cut()
+    iscsi_array.restart()
+    assert iscsi_array.device().send(read_keys, read=16).data[8:] == (key if aptpl else b"")
+
+
 # Replies, data and volumes
 
 
