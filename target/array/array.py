@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,7 +23,7 @@ from target.array.volumes import ServedVolumes
 from target.configuration.array_identity import default_iqn
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, load_configured_witness, load_secrets
-from target.configuration.portals import all_portal_groups
+from target.configuration.portals import PortalGroupConfig, all_portal_groups
 from target.events.command_log import CommandLog
 from target.events.history import EventHistory
 from target.faults.injector import FaultInjector
@@ -214,10 +214,14 @@ class Array:
         if self.storage.state_dir is not None:
             await self.portal.start_admin_socket(self.storage.state_dir / ADMIN_SOCKET)
 
-    def configure_portal_groups(self) -> None:
-        """Apply the redirections and advertised addresses of the configuration in effect."""
+    def configure_portal_groups(self, applied: Collection[PortalGroupConfig] = ()) -> None:
+        """Apply the redirections and advertised addresses of the configuration in effect.
+
+        The groups in ``applied`` are unchanged, and keep a redirection that a test has set.
+        """
         for group in all_portal_groups(self.config.portals, self.config.portal_groups):
-            self.portal.redirect(group.tag, group.redirect)
+            if group not in applied:
+                self.portal.redirect(group.tag, group.redirect)
             self.portal.advertise(group.tag, group.advertise)
         if self.peer is not None:
             self.peer.shared_target.announce(self.peer.link.send)

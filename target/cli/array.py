@@ -25,7 +25,6 @@ from storage_model.process.tcp import log_accept_failures
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
-from target.array.reload import Reloader
 from target.cli.command import print_error
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document, parse_toml
 from target.configuration.drop_ins import label_drop_in_keys, merge_drop_ins
@@ -180,8 +179,8 @@ async def running_array(
     log_accept_failures(log)
     testbed = Testbed(records=control_address is not None)
     running = RunningArray(array := Array.open(config, testbed.faults), testbed, "")
-    testbed.attach(array)
-    reloader = Reloader(array, partial(build_configuration, options), partial(_read_file, options))
+    testbed.attach(array, partial(build_configuration, options), partial(_read_file, options))
+    reloader = testbed.reloader
     management = ManagementService(array, reloader)
     await array.start(management.handlers)
     tune_gc()

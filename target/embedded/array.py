@@ -1,7 +1,7 @@
 """An array in a thread of the test process, with its ports and its faults. [IO]"""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -52,9 +52,9 @@ class IscsiArray:
         """The URL of each volume at the first port, as ``iscsi://HOST:PORT/TARGET/LUN`` for libiscsi and QEMU."""
 
     async def _start(self, config: ArrayConfig) -> None:
-        self.array = Array.open(config, self._testbed.faults)
+        self.array = Array.open(self._testbed.amend(config), self._testbed.faults)
         """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
-        self._testbed.attach(self.array)
+        self._testbed.attach(self.array, lambda *_: config)
         await self.array.start()
         try:
             self._testbed.start()
@@ -65,6 +65,10 @@ class IscsiArray:
     async def _stop(self) -> None:
         await self._testbed.stop()
         await self.array.stop()
+
+    def call_on_close(self, callback: Callable[[], object]) -> None:
+        """Release a resource together with the array."""
+        self._exit_stack.callback(callback)
 
     def __enter__(self) -> Self:
         return self
@@ -211,6 +215,16 @@ class IscsiArray:
         """Grow a volume to ``size``, such as ``"128M"``. Sessions get the unit attention 6/2A/09."""
         self.thread.run(self._testbed.resize(lun, str(size)))
 
+    def volume(self, lun: int = 0) -> "VolumeData":
+        """Return direct access to the data of the volume at ``lun``."""
+        return VolumeData(self, self.thread.call(partial(self._testbed.find_unit, lun)).lun)
+
+    def add_volume(self, volume: str) -> "VolumeData":
+        """Add a volume such as ``"1G,block=4096"`` at the lowest free LUN. Sessions get the unit attention 6/3F/0E."""
+        lun = self.thread.run(self._testbed.add_volume(str(volume)))
+        self.urls = self.ports[0].urls
+        return self.volume(lun)
+
     def ping(self, timeout: float = 5.0, *, host: str | None = None) -> bool:
         """Send a NOP-In to each session, and close those that do not reply in time. Return True if all replied."""
         return self.thread.run(self._testbed.ping(timeout, host))
@@ -251,6 +265,30 @@ class Snapshot:
     def delete(self) -> None:
         """Free the snapshot. An array can have 64 at a time."""
         self.array.thread.run(self.array._testbed.delete_snapshot(self.number))
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeData:
+    """The data of one volume, without an initiator. Faults, reservations and the request history do not apply.
+
+    A call transfers at most 64 MiB. It raises UserError for an invalid range, and VolumeError if the store fails.
+    """
+
+    array: IscsiArray
+    lun: int
+
+    @property
+    def url(self) -> str:
+        """The URL of the volume at the first port."""
+        return f"iscsi://{self.array.address}/{self.array.iqn}/{self.lun}"
+
+    def read(self, lba: int = 0, blocks: int = 1) -> bytes:
+        """Return logical blocks with every completed write, flushed or not. At a site, they are from its replica."""
+        return self.array.thread.run(self.array._testbed.read_blocks(self.lun, lba, blocks))
+
+    def write(self, lba: int, data: Buffer) -> None:
+        """Write whole logical blocks, which survive a power cut. Not possible for a replicated volume."""
+        self.array.thread.run(self.array._testbed.write_blocks(self.lun, lba, _check_bytes(data)))
 
 
 class Port:

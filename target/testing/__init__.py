@@ -17,7 +17,7 @@ from storage_model.errors import UserError
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.scsi_sense import Sense, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
-from target.embedded.array import IscsiArray, Port, Snapshot
+from target.embedded.array import IscsiArray, Port, Snapshot, VolumeData
 from target.embedded.device import Device, Reply
 from target.embedded.faults import InjectedFault, UnusedFaultWarning
 from target.embedded.network import Link, Witness, running_witness
@@ -58,6 +58,7 @@ __all__ = [
     "TaskFunctionResponse",
     "UnusedFaultWarning",
     "UserError",
+    "VolumeData",
     "Witness",
     "running_witness",
     "start_array",

@@ -1,7 +1,7 @@
 """The start of an array from the arguments of a test, which become options of ``pairvol serve``. [IO]"""
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -43,10 +43,13 @@ def start_array(
     arguments += [f"--volume={volume}" for volume in _as_list(volumes)]
     arguments += [f"--login={key}={_format_login_value(value)}" for key, value in (login or {}).items()]
     arguments += ["--allow-faults", *([f"--iqn={iqn}"] if iqn else [])]
-    with _writing_secrets(credentials) as chap_settings:
+    with ExitStack() as files:
+        chap_settings = files.enter_context(_writing_secrets(credentials))
         rules = _as_list(access) or (["initiator=*"] if credentials else [])
         arguments += [f"--access={rule}{chap_settings}" for rule in rules]
-        return IscsiArray(load_configuration(arguments)[0], record=record, chap=credentials)
+        array = IscsiArray(load_configuration(arguments)[0], record=record, chap=credentials)
+        array.call_on_close(files.pop_all().close)  # the reload of add_volume reads the secrets again
+        return array
 
 
 def _as_list(values: str | Sequence[str]) -> list[str]:

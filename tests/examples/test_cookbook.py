@@ -232,6 +232,21 @@ def test_vendor_specific_command_gets_a_reply(iscsi_array: IscsiArray) -> None:
     assert iscsi_array.device().send("e7 00 00 00 00 00", read=64).data == b"firmware 1.2"
 
 
+def test_data_is_prepared_and_checked_without_the_initiator(iscsi_array: IscsiArray) -> None:
+    disk, volume = iscsi_array.device(), iscsi_array.volume(0)
+    volume.write(lba=3, data=BLOCK)
+    assert read(disk, 3).data == BLOCK
+    write(disk, 8)
+    assert volume.read(lba=7, blocks=2) == ZEROS + BLOCK
+
+
+def test_new_lun_is_announced(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    added = iscsi_array.add_volume("1G")
+    assert read(disk).sense == "6/3F/0E"  # REPORTED LUNS DATA HAS CHANGED
+    assert read(iscsi_array.device(added.lun)).is_good
+
+
 # Two sites
 
 

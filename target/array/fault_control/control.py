@@ -1,4 +1,4 @@
-"""The control of an array under test: faults, ports, unit attentions, capacity and power. [IO]
+"""The control of an array under test: faults, ports, unit attentions, volumes and power. [IO]
 
 The pytest fixtures and the HTTP control interface are both thin layers over :class:`Testbed`.
 """
@@ -9,6 +9,7 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import count
 from typing import cast
 
 from storage_model.errors import UserError
@@ -21,6 +22,13 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import SETTABLE_STATES, AccessState
 from storage_model.volume import VolumeError
 from target.array.array import Array
+from target.array.reload import ConfigBuilder, Reloader
+from target.array.served_volume import ServedVolume
+from target.configuration.config import ArrayConfig, assign_default_files
+from target.configuration.options import parse_volume_option
+from target.configuration.schema import Document, check_unique
+from target.configuration.volume_files import make_paths_absolute
+from target.configuration.volumes import MAX_VOLUMES, VolumeConfig
 from target.faults.history import RequestHistory
 from target.faults.injector import FaultInjector, Timer
 from target.faults.write_cache import WriteCache, add_write_cache
@@ -29,6 +37,8 @@ from target.scsi.unit.logical_unit import LogicalUnit
 
 log = logging.getLogger("pairvol.faults")
 
+MAX_BLOCK_IO_BYTES = 64 << 20
+"""The limit for one direct read or write of a volume."""
 _ALUA_STATES = {str(state): state for state in (*SETTABLE_STATES, AccessState.TRANSITIONING)}
 
 
@@ -44,23 +54,44 @@ class Testbed:
     def __init__(self, *, records: bool = False) -> None:
         self.faults = FaultInjector(self, RequestHistory(time.time) if records else None)
         self._down_ports: set[int] = set()
+        self._added_volumes: list[VolumeConfig] = []
+        self._grown_bytes: dict[str, int] = {}  # by volume name
+        self._is_running = False
         self._is_powered = True
         self._operation_lock = asyncio.Lock()  # runs concurrent power cuts, restarts and resizes in order of arrival
         self._power_loss: asyncio.Task[None] | None = None  # discards the volatile state after a power cut
         self._power_return: asyncio.Task[None] | None = None
 
-    def attach(self, array: Array) -> None:
-        """Control ``array``, which was constructed with :attr:`faults` and has not started yet."""
+    def attach(self, array: Array, build_config: ConfigBuilder, read_file: Callable[[], Document] = dict) -> None:
+        """Control ``array``, which was constructed with :attr:`faults` and has not started yet.
+
+        The other arguments are those of its ``reloader``, whose reloads keep the volumes as the test has changed them.
+        """
         self.array = array
+        self.reloader = Reloader(array, lambda *sources: self.amend(build_config(*sources)), read_file)
+
+    def amend(self, config: ArrayConfig) -> ArrayConfig:
+        """Return ``config`` with the results of :meth:`add_volume` and :meth:`resize`."""
+        if not (self._added_volumes or self._grown_bytes):
+            return config
+        volumes = tuple(
+            replace(each, size_bytes=each.size_bytes and max(each.size_bytes, self._grown_bytes.get(each.name, 0)))
+            for each in (*config.volumes, *self._added_volumes)
+        )
+        config = assign_default_files(replace(config, volumes=volumes))
+        check_unique(config.volumes, "name", "lun", "file")
+        return config
 
     def start(self) -> None:
         """Prepare the array, which has just started."""
+        self._is_running = True
         if self.faults.history is not None:
             self._add_write_caches()
         self._update_portal()
 
     async def stop(self) -> None:
         """Complete a power cut that is in progress, before the array stops."""
+        self._is_running = False
         if self._power_return is not None:
             self._power_return.cancel()
         await self._wait_state_lost()
@@ -167,12 +198,60 @@ class Testbed:
                 f"size {size}: a volume can only grow",
                 fix=f"give a multiple of {unit.block_length} bytes that is larger than {unit.volume.size_bytes}",
             )
-        config = next((volume for volume in self.array.config.volumes if volume.lun == lun), None)
-        if config is None:
+        volume = self._find_volume(lun)
+        await volume.grow(size_bytes)
+        self._grown_bytes[volume.name] = size_bytes
+
+    async def add_volume(self, text: str) -> int:
+        """Add the unpaired volume of a ``--volume`` value at the lowest free LUN, and return that.
+
+        Hosts get the unit attention REPORTED LUNS DATA HAS CHANGED (6/3F/0E).
+        """
+        async with self._operation_lock:
+            self._check_running()
+            used = {*self.array.units, *self.array.server.logical_units}
+            if len(used) >= MAX_VOLUMES:
+                raise UserError(f"an array can have at most {MAX_VOLUMES} volumes")
+            lun = next(lun for lun in count() if lun not in used)
+            self._added_volumes.append(make_paths_absolute(parse_volume_option(text, lun)))
+            try:
+                await self.reloader.apply({})
+            except UserError:
+                self._added_volumes.pop()
+                raise
+            return lun
+
+    async def read_blocks(self, lun: int, lba: int, blocks: int) -> bytes:
+        """Return this array's data, including unflushed writes, without a SCSI command. Also raises VolumeError."""
+        async with self._operation_lock:
+            await self._wait_state_lost()
+            volume = self._find_volume(lun)
+            return bytes(await volume.backend.decrypt(volume.filter).read(*_locate_blocks(volume.unit, lba, blocks)))
+
+    async def write_blocks(self, lun: int, lba: int, data: bytes) -> None:
+        """Write whole blocks of an unpaired volume durably, without a SCSI command. Also raises VolumeError."""
+        async with self._operation_lock:
+            unit = self._find_volume(lun).unit
+            if unit.coordinator is not None:
+                raise UserError(f"LUN {lun} is shared with another array", fix="write to it through an initiator")
+            blocks, rest = divmod(len(data), unit.block_length)
+            if rest or not blocks:
+                raise UserError(f"the data has {len(data)} bytes", fix=f"give blocks of {unit.block_length} bytes")
+            offset_bytes, _ = _locate_blocks(unit, lba, blocks)
+            await unit.volume.write(offset_bytes, data, fua=True)
+
+    def _find_volume(self, lun: int) -> ServedVolume:
+        self._check_running()
+        unit = self.find_unit(lun)
+        if (volume := next((each for each in self.array.volumes.values() if each.unit is unit), None)) is None:
             raise UserError(
                 f"LUN {lun} is offline; the array's log has the reason", fix="choose another LUN, or repair its store"
             )
-        await self.array.volumes[config.name].grow(size_bytes)
+        return volume
+
+    def _check_running(self) -> None:
+        if not self._is_running:
+            raise UserError("the array has been killed", fix="restart it first")
 
     def check_port(self, port: int) -> None:
         if port not in self.array.server.port_groups:
@@ -339,6 +418,18 @@ class Testbed:
 
     def _update_portal(self) -> None:
         self.array.portal.down_groups = set(self._down_ports if self._is_powered else self.array.portal.groups)
+
+
+def _locate_blocks(unit: LogicalUnit, lba: int, blocks: int) -> tuple[int, int]:
+    """Return the offset and the length in bytes. Raises UserError."""
+    if not (isinstance(lba, int) and isinstance(blocks, int) and 0 <= lba < lba + blocks <= unit.block_count):
+        raise UserError(
+            f"lba={lba!r}, blocks={blocks!r} is not a range of LUN {unit.lun}",
+            fix=f"give at least one of the blocks 0 to {unit.block_count - 1}",
+        )
+    if blocks > (limit := MAX_BLOCK_IO_BYTES // unit.block_length):
+        raise UserError(f"{blocks} blocks are too many", fix=f"transfer at most {limit} at a time")
+    return lba * unit.block_length, blocks * unit.block_length
 
 
 async def _ping_session(session: PortalConnection, seconds: float) -> bool:

@@ -5,6 +5,7 @@ It has no authentication, and therefore listens only on a loopback address and r
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from functools import partial
@@ -15,23 +16,33 @@ from storage_model.errors import UserError, fix_for_listening
 from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_faults, parse_seconds
 from storage_model.options.address import Address, format_address, is_loopback
+from storage_model.options.sizes import parse_size
 from storage_model.process.tcp import listen_http
 from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
-from target.array.fault_control.control import Testbed
+from target.array.fault_control.control import MAX_BLOCK_IO_BYTES, Testbed
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN, _PORT, _FAULT = r"/luns/{lun:\d{1,5}}", r"/ports/{port:\d{1,5}}", r"/faults/{id:\d{1,18}}"
 _SNAPSHOT = r"/snapshots/{id:\d{1,18}}"
+_BLOCKS = _LUN + r"/blocks/{lba:\d{1,18}}"
+_VOLUME_SETTINGS = "block physical thin full memory write-protected removable encrypted vendor product revision".split()
+"""The settings of ``POST /luns``. None of them names a file or a server, to which the client may have no access."""
+_QUERY_PARAMETERS = {
+    "POST .*/(unit-attention|ping)": ("host", "use ?host=NAME, and put options in the request body"),
+    "GET .*/faults/.+": ("hits", "use ?hits=N, and limit the wait in the client"),
+    "GET .*/blocks/.+": ("blocks", "use ?blocks=N"),
+}
+"""The only query parameter of the requests that match a pattern, and the advice for any other."""
 _PORT_SETTINGS = "alua|redirect|down|up"
 
 
 @asynccontextmanager
 async def serving_http_control(testbed: Testbed, address: Address) -> AsyncIterator[str]:
     """Serve the interface at ``address`` until the block ends, and yield its URL. Raises UserError."""
-    application = web.Application(middlewares=[_check_and_explain])
+    application = web.Application(middlewares=[_check_and_explain], client_max_size=MAX_BLOCK_IO_BYTES + 1)
     application.add_routes(_Resources(testbed).list_routes())
     runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=0.1)
     await runner.setup()
@@ -74,14 +85,12 @@ async def _check_and_explain(request: web.Request, handler: Handler) -> web.Stre
 
 def _check_query(request: web.Request) -> None:
     """Reject a query parameter that the handler would ignore, as in ``POST /faults?host=a``."""
-    takes_host = request.path.endswith(("/unit-attention", "/ping"))
-    takes_hits = request.method == "GET" and "id" in request.match_info
+    line = f"{request.method} {request.path}"
+    matching = (each for pattern, each in _QUERY_PARAMETERS.items() if re.fullmatch(pattern, line))
+    accepted, advice = next(matching, (None, "put options in the request body"))
     for name in request.query:
-        if not ((name == "host" and takes_host) or (name == "hits" and takes_hits)):
-            advice = (
-                "use ?hits=N, and limit the wait in the client" if takes_hits else "put options in the request body"
-            )
-            raise UserError(f"{request.method} {request.path} has no query parameter {name!r}", fix=advice)
+        if name != accepted:
+            raise UserError(f"{line} has no query parameter {name!r}", fix=advice)
 
 
 def _describe_routes(application: web.Application) -> list[str]:
@@ -115,6 +124,9 @@ class _Resources:
             *routes,
             web.get(_FAULT, self._get_fault),
             web.delete(_FAULT, self._remove_fault),
+            web.post("/luns", self._add_volume),
+            web.get(_BLOCKS, self._read_blocks),
+            web.post(_BLOCKS, self._write_blocks),
             web.post(f"{_LUN}/size", self._resize),
             web.post(f"{_PORT}/{{setting:{_PORT_SETTINGS}}}", self._change_port),
             web.post("/ping", self._ping),
@@ -162,6 +174,26 @@ class _Resources:
     async def _establish_unit_attention(self, request: web.Request) -> web.Response:
         code, host = await _read_text(request), request.query.get("host")
         self._testbed.establish_unit_attention(code, self._find_lun(request), host)
+        return web.Response(status=204)
+
+    async def _add_volume(self, request: web.Request) -> web.Response:
+        size, *settings = (text := await _read_text(request)).split(",")
+        parse_size(size, "size")
+        for setting in settings:
+            if setting.partition("=")[0] not in _VOLUME_SETTINGS:
+                raise UserError(f"{setting!r} is not possible over HTTP", fix=f"use {', '.join(_VOLUME_SETTINGS)}")
+        lun = await self._testbed.add_volume(text)
+        urls = [url for url in self._testbed.array.urls if url.endswith(f"/{lun}")]
+        return _reply({"lun": lun, "urls": urls}, status=201)
+
+    async def _read_blocks(self, request: web.Request) -> web.Response:
+        lun, lba = int(request.match_info["lun"]), int(request.match_info["lba"])
+        blocks = _parse_number(request.query.get("blocks", "1"), "blocks")
+        return web.Response(body=await self._testbed.read_blocks(lun, lba, blocks))
+
+    async def _write_blocks(self, request: web.Request) -> web.Response:
+        lun, lba = int(request.match_info["lun"]), int(request.match_info["lba"])
+        await self._testbed.write_blocks(lun, lba, await request.read())
         return web.Response(status=204)
 
     async def _resize(self, request: web.Request) -> web.Response:

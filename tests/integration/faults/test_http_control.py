@@ -160,3 +160,18 @@ async def test_snapshot_is_taken_restored_and_deleted(array: IscsiArray, http) -
     await call(http, "DELETE", path)
     async with http.post(f"{path}/restore") as response:
         assert response.status == 400
+
+
+async def test_volume_is_added_written_and_read(array: IscsiArray, http) -> None:
+    assert (await call(http, "POST", "/luns", "4M,vendor=ACME"))["lun"] == 2
+    await call(http, "POST", "/luns/2/blocks/8", " " * 512)
+    assert read(array.device(2), 8).data == b" " * 512
+    async with http.get("/luns/2/blocks/7?blocks=2") as response:
+        assert await response.read() == bytes(512) + b" " * 512
+
+
+@pytest.mark.parametrize("size", ["", "1M,"])
+async def test_client_cannot_open_a_file_as_a_volume(size: str, http, tmp_path: Path) -> None:
+    (tmp_path / "private").write_bytes(bytes(1 << 20))
+    async with http.post("/luns", data=f"{size}file={tmp_path}/private") as response:
+        assert response.status == 400
