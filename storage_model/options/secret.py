@@ -1,5 +1,7 @@
 """The Secret type, which keeps its value out of logs, and validation of secrets and their files."""
 
+import base64
+import hmac
 import re
 import shlex
 import struct
@@ -71,6 +73,17 @@ def make_secret(data: bytes, where: str, what: str = "CHAP secret", minimum: int
             fix="openssl rand -hex 8 prints a suitable one",
         )
     return Secret(value)
+
+
+def has_token(authorization: str, token: Secret) -> bool:
+    """Return whether an HTTP Authorization header has ``token``, as a bearer token or any user's Basic password."""
+    scheme, _, given = authorization.partition(" ")
+    if scheme.lower() == "basic":
+        try:
+            given = base64.b64decode(given).decode().partition(":")[2]
+        except ValueError:
+            return False
+    return hmac.compare_digest(given.encode(errors="replace"), token.value)
 
 
 def is_env_var_name(text: str) -> bool:

@@ -13,12 +13,15 @@ from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pathlib import Path
+from typing import NamedTuple
 
 from initiator_shim.pair_control.exit_codes import OK, USER_ERROR
 from storage_model import checksum
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback
+from storage_model.options.secret import Secret, SecretSource, is_env_var_name
 from storage_model.process.locations import default_state_dir, is_witness_dir
+from storage_model.process.secret_files import read_secret
 from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.process.tcp import log_accept_failures
@@ -173,11 +176,11 @@ async def running_array(
     options: argparse.Namespace, config: ArrayConfig, hang_up: asyncio.Event
 ) -> AsyncIterator[RunningArray]:
     """Run an array and its services until the block ends. ``hang_up`` triggers a reload. Raises UserError."""
-    control_address = parse_fault_control(options, config)
+    control = parse_fault_control(options, config.allow_faults)
     if options.config or config.state_dir:
         import_deferred_modules()
     log_accept_failures(log)
-    testbed = Testbed(records=control_address is not None)
+    testbed = Testbed(records=control is not None)
     running = RunningArray(array := Array.open(config, testbed.faults), testbed, "")
     testbed.attach(array, partial(build_configuration, options), partial(_read_file, options))
     reloader = testbed.reloader
@@ -192,7 +195,7 @@ async def running_array(
         async with (
             _serve_joins(management, config),
             _serve_web_ui(management.new_context("the web UI"), config.web),
-            _serve_fault_control(testbed, control_address) as running.control_url,
+            _serve_fault_control(testbed, control) as running.control_url,
         ):
             yield running
     finally:
@@ -222,28 +225,41 @@ async def _serve(options: argparse.Namespace, config: ArrayConfig) -> None:
             sd_notify("STOPPING=1")
 
 
-def parse_fault_control(options: argparse.Namespace, config: ArrayConfig) -> Address | None:
+class FaultControl(NamedTuple):
+    """The settings of the HTTP control interface."""
+
+    address: Address
+    token: Secret | None
+
+
+def parse_fault_control(options: argparse.Namespace, allows_faults: bool) -> FaultControl | None:
+    """Return the settings of ``--fault-control`` with the token read, or None without it. Raises UserError."""
+    file, variable = options.fault_token_file, options.fault_token_env
+    label = "--fault-token-file" if variable is None else "--fault-token-env"
+    source = None if file is None and variable is None else SecretSource(file, variable, label, " ")
     if options.fault_control is None:
+        if source is not None:
+            raise UserError(f"{label} requires --fault-control", fix="add --fault-control HOST:PORT")
         return None
-    if not config.allow_faults:
+    if not allows_faults:
         raise UserError("--fault-control requires --allow-faults", fix="add --allow-faults")
+    if variable is not None and not is_env_var_name(variable):
+        raise UserError(f"{label} must be the name of an environment variable, not the token")
     address = parse_address(options.fault_control, "--fault-control")
-    if address.host != "localhost" and not is_loopback(address.host):
+    if source is None and address.host != "localhost" and not is_loopback(address.host):
         raise UserError(
-            f"--fault-control {options.fault_control}: the interface has no authentication",
-            fix="use a loopback address, such as 127.0.0.1:0",
+            f"--fault-control {options.fault_control}: other hosts can reach it",
+            fix="add --fault-token-env NAME or --fault-token-file FILE, or use a loopback address",
         )
-    return address
+    return FaultControl(address, None if source is None else read_secret(source, "token"))
 
 
-def _serve_fault_control(testbed: Testbed, address: Address | None) -> AbstractAsyncContextManager[str]:
-    if address is None:
+def _serve_fault_control(testbed: Testbed, control: FaultControl | None) -> AbstractAsyncContextManager[str]:
+    if control is None:
         return nullcontext("")
-    from target.array.fault_control.http_control import (
-        serving_http_control,  # imported lazily: aiohttp is slow to import
-    )
+    from target.array.fault_control import http_control  # imported lazily: aiohttp is slow to import
 
-    return serving_http_control(testbed, address)
+    return http_control.serving_http_control(http_control.ArrayResources(testbed).list_routes(), *control)
 
 
 @asynccontextmanager

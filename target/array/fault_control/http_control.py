@@ -1,6 +1,6 @@
 """The HTTP control interface, with which tests in any language set faults and read the request history. [IO]
 
-It has no authentication, and therefore listens only on a loopback address and rejects requests from web pages.
+It rejects requests from web pages. Without a token, it listens only on a loopback address.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from storage_model.errors import UserError, fix_for_listening
 from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_faults, parse_seconds
 from storage_model.options.address import Address, format_address, is_loopback
+from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
 from storage_model.process.tcp import listen_http
 from storage_model.protocol.management import JsonObject
@@ -40,10 +41,20 @@ _PORT_SETTINGS = "alua|redirect|down|up"
 
 
 @asynccontextmanager
-async def serving_http_control(testbed: Testbed, address: Address) -> AsyncIterator[str]:
-    """Serve the interface at ``address`` until the block ends, and yield its URL. Raises UserError."""
-    application = web.Application(middlewares=[_check_and_explain], client_max_size=MAX_BLOCK_IO_BYTES + 1)
-    application.add_routes(_Resources(testbed).list_routes())
+async def serving_http_control(
+    routes: list[web.RouteDef], address: Address, token: Secret | None = None
+) -> AsyncIterator[str]:
+    """Serve ``routes`` at ``address`` until the block ends, and yield its URL. Raises UserError."""
+
+    @web.middleware
+    async def authenticate(request: web.Request, handler: Handler) -> web.StreamResponse:
+        _check_client(request, token)
+        return await handler(request)
+
+    application = web.Application(
+        middlewares=[authenticate, _check_and_explain], client_max_size=MAX_BLOCK_IO_BYTES + 1
+    )
+    application.add_routes(routes)
     runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=0.1)
     await runner.setup()
     assert runner.server is not None
@@ -61,12 +72,19 @@ async def serving_http_control(testbed: Testbed, address: Address) -> AsyncItera
         await runner.cleanup()
 
 
+def _check_client(request: web.Request, token: Secret | None) -> None:
+    """Reject a browser, and a client without the token. If there is no token, reject DNS rebinding instead."""
+    host = request.host.rpartition(":")[0] if request.host[-1:].isdigit() and ":" in request.host else request.host
+    if "Origin" in request.headers or not (token is not None or host == "localhost" or is_loopback(host.strip("[]"))):
+        raise web.HTTPForbidden(text="requests from web pages and for other host names are not accepted\n")
+    if token is not None and not has_token(request.headers.get("Authorization", ""), token):
+        text = "the token is missing or wrong; send the header Authorization: Bearer TOKEN\n"
+        raise web.HTTPUnauthorized(text=text, headers={"WWW-Authenticate": 'Bearer realm="pairvol"'})
+
+
 @web.middleware
 async def _check_and_explain(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Reject requests from a browser, and turn errors into one line of text."""
-    host = request.host.rpartition(":")[0] if request.host[-1:].isdigit() and ":" in request.host else request.host
-    if "Origin" in request.headers or not (host == "localhost" or is_loopback(host.strip("[]"))):
-        raise web.HTTPForbidden(text="requests from web pages and for other host names are not accepted\n")
+    """Reject unknown requests, and turn errors into one line of text."""
     if request.match_info.http_exception is not None:
         routes = "".join(f"  {line}\n" for line in _describe_routes(request.app))
         status = request.match_info.http_exception.status
@@ -102,8 +120,8 @@ def _describe_routes(application: web.Application) -> list[str]:
     return [f"{', '.join(names)} {path}" for path, names in methods.items()]
 
 
-class _Resources:
-    """The request handlers. Each replies after its change has taken effect."""
+class ArrayResources:
+    """The request handlers for one array. Each replies after its change has taken effect."""
 
     def __init__(self, testbed: Testbed) -> None:
         self._testbed = testbed

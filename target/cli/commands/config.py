@@ -57,7 +57,7 @@ def _check(args: argparse.Namespace) -> int:
     from target.cli.check import check_start
 
     config = build_configuration(args)
-    parse_fault_control(args, config)
+    parse_fault_control(args, config.allow_faults)
     asyncio.run(check_start(config))
     print(f"{config.source}: configuration is valid")
     return OK

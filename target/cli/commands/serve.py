@@ -127,8 +127,13 @@ def _add_fault_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--fault-control",
         metavar="HOST:PORT",
-        help="with --allow-faults: record requests, and serve the HTTP control interface at this loopback address",
+        help="with --allow-faults: record requests, and serve the HTTP control interface at this address",
     )
+    token = parser.add_mutually_exclusive_group()
+    token.add_argument(
+        "--fault-token-file", metavar="FILE", help="file with the token of --fault-control; required beyond loopback"
+    )
+    token.add_argument("--fault-token-env", metavar="NAME", help="environment variable with that token")
 
 
 def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:

@@ -1,8 +1,6 @@
 """The array's read-only web server: ``/``, ``/status.json``, ``/load.json``, and ``/metrics`` for Prometheus. [IO]"""
 
 import asyncio
-import base64
-import hmac
 import logging
 import time
 from collections.abc import Awaitable, Callable
@@ -15,7 +13,7 @@ from aiohttp import web
 
 from storage_model.errors import UserError, fix_for_listening
 from storage_model.options.address import Address, split_address
-from storage_model.options.secret import Secret
+from storage_model.options.secret import Secret, has_token
 from storage_model.process.tcp import listen_http
 from target.array.array import Array
 from target.array.report import enable_statistics
@@ -134,7 +132,7 @@ class WebServer:
         The check of ``Host`` prevents DNS rebinding. A request with the password is exempt, because a browser sends a
         password only to the name for which it was entered, and an unknown name never gets the prompt.
         """
-        if self._has_password(request.headers.get("Authorization", "")):
+        if self._token is not None and has_token(request.headers.get("Authorization", ""), self._token):
             return None
         config, name = self._array.config.web, _parse_host(request.headers.get("Host", "localhost"))
         if config is not None and not config.accepts_host(name):
@@ -143,18 +141,6 @@ class WebServer:
         if self._token is not None:
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})
         return None
-
-    def _has_password(self, authorization: str) -> bool:
-        """Return whether the header has the token, as a bearer token or as the Basic password of any user."""
-        if self._token is None:
-            return False
-        scheme, _, given = authorization.partition(" ")
-        if scheme.lower() == "basic":
-            try:
-                given = base64.b64decode(given).decode().partition(":")[2]
-            except ValueError:
-                return False
-        return hmac.compare_digest(given.encode(errors="replace"), self._token.value)
 
     async def _get_page(self, request: web.Request) -> web.Response:
         return web.Response(

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from storage_model.options.address import Address
-from target.array.fault_control.http_control import serving_http_control
+from target.array.fault_control.http_control import ArrayResources, serving_http_control
 from target.testing import ArrayFactory, IscsiArray, SessionLost
 from tests.support.fault_commands import read, read_cdb, read_letters, write
 
@@ -21,7 +21,7 @@ def array(iscsi_array_factory: ArrayFactory) -> IscsiArray:
 
 @pytest.fixture
 async def http(array: IscsiArray) -> AsyncIterator[aiohttp.ClientSession]:
-    server = serving_http_control(array._testbed, Address("127.0.0.1", 0))
+    server = serving_http_control(ArrayResources(array._testbed).list_routes(), Address("127.0.0.1", 0))
     async with aiohttp.ClientSession(array.thread.run(server.__aenter__())) as session:
         yield session
     array.thread.run(server.__aexit__(None, None, None))

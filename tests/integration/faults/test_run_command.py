@@ -5,6 +5,9 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 
 import pytest
 
@@ -114,3 +117,32 @@ def test_control_interface_requires_faults_and_loopback() -> None:
     array = *ANY, "--volume", "1M", "--fault-control"
     assert_user_error([*array, "127.0.0.1:0"], "--fault-control requires --allow-faults")
     assert_user_error([*array, "0.0.0.0:0", "--allow-faults"], "use a loopback address")
+    assert_user_error([*array, "0.0.0.0:0", "--allow-faults", "--fault-token-env", "UNSET"], "UNSET is not set")
+
+
+@contextmanager
+def running(*options: str, warnings: str = "") -> Iterator[list[str]]:
+    """Yield the control URL and the iSCSI URLs of a ``pairvol run`` that must end well, and print ``warnings``."""
+    command = build_run("pass", *options, "--", "sh", "-c", "echo $PAIRVOL_CONTROL $ISCSI_URLS; cat")
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, cwd=ROOT, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
+        assert process.stdout is not None
+        yield process.stdout.readline().split()
+        errors = process.communicate(timeout=30)[1]
+        assert process.returncode == 0 and warnings in errors and "Traceback" not in errors, errors
+
+
+def request(control: str, line: str, body: str = "", **headers: str) -> tuple[int, str]:
+    method, path = line.split()
+    with closing(HTTPConnection(control.removeprefix("http://"), timeout=60)) as connection:
+        connection.request(method, path, body, headers)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def test_token_is_required_and_admits_any_host_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TOKEN", "0123456789abcdef")
+    with running("--fault-control", "0.0.0.0:0", "--fault-token-env", "TOKEN") as (control, _):
+        assert request(control, "POST /faults", "busy", Host="localhost")[0] == 401
+        assert request(control, "GET /unknown", Authorization="Bearer 0123456789abcde")[0] == 401
+        assert request(control, "GET /faults", Host="array", Authorization="Bearer 0123456789abcdef") == (200, "[]\n")
