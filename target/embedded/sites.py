@@ -16,6 +16,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from target.array.fault_control.control import Testbed
 from target.array.peer import Peer
 from target.configuration.config import ArrayConfig, parse_config
 from target.embedded.array import IscsiArray
@@ -124,6 +125,11 @@ class Site(IscsiArray):
         return self._exit_stack.enter_context(PyscsiDevice(self.shim_urls[lun], name))
 
     @property
+    def testbed(self) -> Testbed:
+        """The site's faults and history, which outlive a restart. Use it only in :attr:`thread`."""
+        return self._testbed
+
+    @property
     def peer(self) -> Peer:
         """The array's connection to the other site. Use it only in :attr:`thread`."""
         if not self.is_running:
@@ -145,10 +151,14 @@ class Site(IscsiArray):
 class _TwoSites(ABC):
     """The sites ``a`` and ``b`` (each a :class:`Site`), and the :class:`Link` between them.
 
-    Methods that wait raise TimeoutError with the states of both sites after ``timeout`` seconds.
+    Methods that wait raise TimeoutError with the states of both sites after ``timeout`` seconds. ``configure``
+    receives the name and the configuration of each site, and returns the configuration to use.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(
+        self, directory: Path, configure: Callable[[str, ArrayConfig], ArrayConfig] = lambda site, config: config
+    ) -> None:
+        self._configure = configure
         self._exit_stack = ExitStack()
         try:
             if used := [path for site in _SERIALS if (path := directory / f"state-{site}").exists()]:
@@ -173,7 +183,7 @@ class _TwoSites(ABC):
         deadline = time.monotonic() + timeout
         while not (result := condition()):
             if time.monotonic() > deadline:
-                raise TimeoutError(f"waited {timeout:g} s for {what or 'the condition'}; {self._describe()}")
+                raise TimeoutError(f"waited {timeout:g} s for {what or 'the condition'}; {self.describe()}")
             time.sleep(_POLL_SECONDS)
         return result
 
@@ -201,7 +211,7 @@ class _TwoSites(ABC):
             peer_serial=_SERIALS["b" if site == "a" else "a"],
         )
         config = parse_config(text + sections, str(directory / f"site-{site}.toml"))
-        return self._exit_stack.enter_context(closing(Site(site, config)))
+        return self._exit_stack.enter_context(closing(Site(site, self._configure(site, config))))
 
     def _list_statuses(self) -> list[PairStatus]:
         """Return the status of each pair at each running site."""
@@ -216,7 +226,8 @@ class _TwoSites(ABC):
     def _wait_for_link_loss(self) -> None:
         self.wait_until(lambda: not any(map(_is_linked, self._list_statuses())), what="the link to go down")
 
-    def _describe(self) -> str:
+    def describe(self) -> str:
+        """Return the state of both sites in one line."""
         sites = "; ".join(f"site {site.name}: {_describe_site(site)}" for site in (self.a, self.b))
         return f"{sites}; the link is cut" if self.link.is_cut else sites
 
@@ -268,7 +279,7 @@ class StretchedPair(_TwoSites):
         Call this before the lost site or link returns, because the resync ends that state.
         """
         winner, *others = self.wait_until(self._list_standalone, timeout, what="a failover")
-        assert not others, f"split brain: {self._describe()}"
+        assert not others, f"split brain: {self.describe()}"
         return winner
 
     def wait_until_protected(self, timeout: float = WAIT_SECONDS) -> None:
@@ -303,8 +314,8 @@ class StretchedPair(_TwoSites):
             site.thread.call(site.peer.poll_witness_now)
         return all(site.peer.is_witness_shared for site in sites)
 
-    def _describe(self) -> str:
-        return super()._describe() + ("" if self.witness.is_running else "; the witness is stopped")
+    def describe(self) -> str:
+        return super().describe() + ("" if self.witness.is_running else "; the witness is stopped")
 
 
 def _is_linked(status: PairStatus) -> bool:

@@ -34,6 +34,7 @@ _VOLUME_SETTINGS = "block physical thin full memory write-protected removable en
 _QUERY_PARAMETERS = {
     "POST .*/(unit-attention|ping)": ("host", "use ?host=NAME, and put options in the request body"),
     "GET .*/faults/.+": ("hits", "use ?hits=N, and limit the wait in the client"),
+    "GET /wait/.+": ("timeout", "use ?timeout=SECONDS"),
     "GET .*/blocks/.+": ("blocks", "use ?blocks=N"),
 }
 """The only query parameter of the requests that match a pattern, and the advice for any other."""
@@ -86,7 +87,7 @@ def _check_client(request: web.Request, token: Secret | None) -> None:
 async def _check_and_explain(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject unknown requests, and turn errors into one line of text."""
     if request.match_info.http_exception is not None:
-        routes = "".join(f"  {line}\n" for line in _describe_routes(request.app))
+        routes = "".join(f"  {line}\n" for line in describe_routes(request.app))
         status = request.match_info.http_exception.status
         return web.Response(status=status, text=f"{request.method} {request.path} is not supported; use\n{routes}")
     try:
@@ -111,7 +112,8 @@ def _check_query(request: web.Request) -> None:
             raise UserError(f"{line} has no query parameter {name!r}", fix=advice)
 
 
-def _describe_routes(application: web.Application) -> list[str]:
+def describe_routes(application: web.Application) -> list[str]:
+    """Return one line for each path, with its methods."""
     methods: dict[str, list[str]] = {}
     for route in application.router.routes():
         if route.resource is not None and route.method != "HEAD":
@@ -157,13 +159,13 @@ class ArrayResources:
         ]
 
     async def _describe_array(self, request: web.Request) -> web.Response:
-        return _reply({"urls": self._testbed.array.urls, "routes": _describe_routes(request.app)})
+        return _reply({"urls": self._testbed.array.urls, "routes": describe_routes(request.app)})
 
     async def _list_faults(self, request: web.Request) -> web.Response:
         return _reply([_describe_fault(each) for each in self._select_faults(request)])
 
     async def _add_faults(self, request: web.Request) -> web.Response:
-        faults = parse_faults(await _read_text(request), "line", self._find_lun(request))
+        faults = parse_faults(await read_text(request), "line", self._find_lun(request))
         if not faults:
             raise UserError("the request body must have one fault per line, such as fail,on=read,lba=100")
         return _reply([_describe_fault(each) for each in self._faults.add(faults)], status=201)
@@ -190,12 +192,12 @@ class ArrayResources:
         return web.Response(status=204)
 
     async def _establish_unit_attention(self, request: web.Request) -> web.Response:
-        code, host = await _read_text(request), request.query.get("host")
+        code, host = await read_text(request), request.query.get("host")
         self._testbed.establish_unit_attention(code, self._find_lun(request), host)
         return web.Response(status=204)
 
     async def _add_volume(self, request: web.Request) -> web.Response:
-        size, *settings = (text := await _read_text(request)).split(",")
+        size, *settings = (text := await read_text(request)).split(",")
         parse_size(size, "size")
         for setting in settings:
             if setting.partition("=")[0] not in _VOLUME_SETTINGS:
@@ -215,11 +217,11 @@ class ArrayResources:
         return web.Response(status=204)
 
     async def _resize(self, request: web.Request) -> web.Response:
-        await self._testbed.resize(int(request.match_info["lun"]), await _read_text(request))
+        await self._testbed.resize(int(request.match_info["lun"]), await read_text(request))
         return web.Response(status=204)
 
     async def _change_port(self, request: web.Request) -> web.Response:
-        port, setting, value = int(request.match_info["port"]), request.match_info["setting"], await _read_text(request)
+        port, setting, value = int(request.match_info["port"]), request.match_info["setting"], await read_text(request)
         if setting == "alua":
             self._testbed.set_alua(port, value)
         elif setting == "redirect":
@@ -229,7 +231,7 @@ class ArrayResources:
         return web.Response(status=204)
 
     async def _ping(self, request: web.Request) -> web.Response:
-        seconds = parse_seconds("timeout", (await _read_text(request)).removeprefix("timeout=") or "5")
+        seconds = parse_seconds("timeout", (await read_text(request)).removeprefix("timeout=") or "5")
         return _reply({"answered": await self._testbed.ping(seconds, request.query.get("host"))})
 
     async def _drop_sessions(self, request: web.Request) -> web.Response:
@@ -237,7 +239,7 @@ class ArrayResources:
         return web.Response(status=204)
 
     async def _cut_power(self, request: web.Request) -> web.Response:
-        text = await _read_text(request)
+        text = await read_text(request)
         await self._testbed.power_off(_parse_number(text.removeprefix("seed="), "seed") if text else None)
         return web.Response(status=204)
 
@@ -270,7 +272,8 @@ class ArrayResources:
         raise web.HTTPNotFound(text=f"no fault {number}; GET /faults lists the faults that are set\n")
 
 
-async def _read_text(request: web.Request) -> str:
+async def read_text(request: web.Request) -> str:
+    """Return the request body without surrounding white space. Raises UserError."""
     try:
         return (await request.read()).decode().strip()
     except UnicodeDecodeError:

@@ -5,14 +5,15 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from urllib.parse import urlsplit
 
 from storage_model.errors import UserError
 from storage_model.process.service import configure_logging
-from target.cli.array import RunningArray, build_configuration, running_array
+from target.array.fault_control.control import Testbed
+from target.cli.array import build_configuration, running_array
 from target.cli.command import LocalCommand
 from target.cli.commands.serve import add_array_arguments
 from target.runtime.event_loop import new_event_loop
@@ -20,6 +21,8 @@ from target.runtime.signals import handle_signals
 
 _EPILOG = """\
 OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level error.
+With --two-sites, --volume is only a size, --portal is given once per site, and --access, --discovery and --login apply
+to both sites.
 
 example:
   pairvol run --volume 64M -- sh -c 'curl -d fail,on=read,lba=100 "$PAIRVOL_CONTROL/faults" && make test'
@@ -46,6 +49,9 @@ _NOT_EXECUTABLE, _NOT_FOUND = 126, 127  # the exit statuses of a shell
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "pairvol run [OPTION ...] -- COMMAND [ARGUMENT ...]"
+    parser.add_argument(
+        "--two-sites", action="store_true", help="serve one active/active volume from two arrays with a witness"
+    )
     add_array_arguments(parser)
     parser.add_argument("--command", dest="words", action="append", help=argparse.SUPPRESS)
     parser.set_defaults(log_level="error", allow_faults=True)
@@ -62,7 +68,7 @@ def _mark_command(arguments: list[str]) -> list[str]:
 def _run(options: argparse.Namespace) -> int:
     """Run the command while an array serves, and return its exit status. Raises UserError if the array cannot start."""
     options.fault_control = options.fault_control or _ANY_PORT
-    if not options.config:
+    if not (options.config or options.two_sites):
         options.portal, options.volume = options.portal or [_ANY_PORT], options.volume or ["64MiB"]
     configure_logging(options.log_level)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the command's exit status
@@ -75,33 +81,47 @@ async def _serve_command(options: argparse.Namespace, command: Sequence[str]) ->
     handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
     # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
     with handle_signals(handlers, can_force_exit=lambda: not child.is_running):
+        async with _running_arrays(options) as (testbeds, url):
+            status = await child.run(command, {**os.environ, **_describe(testbeds, url), **_bypass_proxy(url)})
+    for testbed in testbeds:
+        for fault in testbed.faults.list_unfired():
+            print(f"pairvol: warning: {fault.explain_no_hits()}", file=sys.stderr)
+    return status
+
+
+@asynccontextmanager
+async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[list[Testbed], str]]:
+    """Yield the testbed of each array of the run, and the URL of their control interface. Raises UserError."""
+    if options.two_sites:
+        from target.cli.two_sites import running_sites  # imported lazily: one array starts faster without replication
+
+        async with running_sites(options) as (pair, url):
+            yield [pair.a.testbed, pair.b.testbed], url
+    else:
         async with running_array(options, build_configuration(options), hang_up=asyncio.Event()) as running:
-            status = await child.run(command, {**os.environ, **_describe(running), **_bypass_proxy(running)})
-            for fault in running.testbed.faults.list_unfired():
-                print(f"pairvol: warning: {fault.explain_no_hits()}", file=sys.stderr)
-            return status
+            yield [running.testbed], running.control_url
 
 
-def _describe(running: RunningArray) -> dict[str, str]:
+def _describe(testbeds: Sequence[Testbed], control_url: str) -> dict[str, str]:
     """Return the environment variables with which the command finds the array."""
-    urls = running.array.urls
+    urls = [url for testbed in testbeds for url in testbed.array.urls]
     return {
         "ISCSI_URL": urls[0],
         "ISCSI_URLS": " ".join(urls),
         "ISCSI_PORTAL": urls[0].split("/")[2],
-        "ISCSI_TARGET": running.array.config.iqn,
+        "ISCSI_TARGET": testbeds[0].array.config.iqn,
         "PAIRVOL_ARRAY": urls[0].rpartition("/")[0],
-        "PAIRVOL_CONTROL": running.control_url,
+        "PAIRVOL_CONTROL": control_url,
     }
 
 
-def _bypass_proxy(running: RunningArray) -> dict[str, str]:
+def _bypass_proxy(control_url: str) -> dict[str, str]:
     """Return the variables that keep HTTP clients from sending their requests for the control interface to a proxy."""
     if not any(name.lower() in ("http_proxy", "all_proxy") for name in os.environ):
         return {}
     hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
     if hosts != "*":  # which is a wildcard only on its own
-        hosts = ",".join(filter(None, [hosts, urlsplit(running.control_url).hostname]))
+        hosts = ",".join(filter(None, [hosts, urlsplit(control_url).hostname]))
     return {"no_proxy": hosts, "NO_PROXY": hosts}
 
 

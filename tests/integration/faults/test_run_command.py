@@ -8,12 +8,15 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
+from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ROOT
+from scripts.harness.processes import ROOT, free_port
 from storage_model.options.address import split_address
+from target.testing import Device
 from tests.support.array_command import ANY, assert_user_error, run
+from tests.support.fault_commands import read, write
 
 USE_THE_ARRAY = """
 import os, sys, urllib.request
@@ -104,6 +107,9 @@ def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.Monkey
         (["--", ""], 2, "give the command after --"),
         (["--volume", "big", "--", "true"], 2, "'big' is not a size"),
         (["--check", "--", "true"], 2, "use pairvol config check"),
+        (["--two-sites", "--state-dir", "x", "--", "true"], 2, "--state-dir cannot be combined with --two-sites"),
+        (["--two-sites", "--volume", "1G,full", "--", "true"], 2, "give only its size"),
+        (["--two-sites", "--portal", "127.0.0.1:0", "--", "true"], 2, "give it twice"),
         (["--", "/no/such/program"], 127, "cannot execute /no/such/program"),
         (["--", "/"], 126, "Permission denied"),
     ],
@@ -146,3 +152,41 @@ def test_token_is_required_and_admits_any_host_name(monkeypatch: pytest.MonkeyPa
         assert request(control, "POST /faults", "busy", Host="localhost")[0] == 401
         assert request(control, "GET /unknown", Authorization="Bearer 0123456789abcde")[0] == 401
         assert request(control, "GET /faults", Host="array", Authorization="Bearer 0123456789abcdef") == (200, "[]\n")
+
+
+def connect(url: str) -> Device:
+    disk = Device(url, "iqn.2026-11.org.pairvol:host", 30, None, False, None)
+    disk.send(bytes(6))  # takes the power-on unit attention
+    return disk
+
+
+@pytest.mark.slow
+def test_two_sites_have_their_own_resources(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    portals = [f"127.0.0.1:{free_port()}" for _ in "ab"]
+    options = "--two-sites", "--volume=1M", *(f"--portal={each}" for each in portals)
+    with running(*options, warnings="pairvol: warning: fault full never fired") as (control, *urls):
+        assert [url.split("/")[2] for url in urls] == portals
+        assert request(control, "POST /sites/b/faults", "reply=6869,on=0xe7\nfull")[0] == 201
+        with connect(urls[0]) as a, connect(urls[1]) as b:
+            assert [disk.send("e7", read=8).data for disk in (a, b)] == [b"", b"hi"]
+            assert write(a, 2047).is_good and read(b, 2048).sense == "5/21/00"
+            assert request(control, "GET /sites/b/luns/0/blocks/2047") == (200, read(a, 2047).data.decode())
+        assert request(control, "GET /sites/a/faults/1")[0] == 404
+        assert request(control, "POST /link/cut", "loud")[0] == 400
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_two_sites_fail_over_and_recover() -> None:
+    with running("--two-sites") as (control, a, b):
+        assert request(control, "POST /link/delay", "0.001")[0] == 204
+        for fault, repair, survivor in ("/link/cut", "/link/restore", a), ("/sites/a/kill", "/sites/a/restart", b):
+            request(control, f"POST {fault}")
+            assert survivor in request(control, "GET /wait/failover")[1]
+            assert request(control, "GET /wait/mirrored?timeout=0")[0] == 504
+            request(control, f"POST {repair}")
+            assert request(control, "GET /wait/protected") == (204, "")
+        for action in "stop", "start":
+            request(control, f"POST /witness/{action}")
+            assert ("witness is stopped" in request(control, "GET /")[1]) == (action == "stop")

@@ -1,0 +1,66 @@
+"""The sites of ``pairvol run --two-sites``: the options that they honour, and their start. [IO]"""
+
+import argparse
+import warnings
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from storage_model.errors import UserError
+from target.array.fault_control.http_control import serving_http_control
+from target.cli.array import parse_fault_control
+from target.cli.commands.serve import parse_array_arguments
+from target.configuration.config import ArrayConfig
+from target.configuration.options import apply_options, parse_volume_option
+from target.configuration.schema import parse_address
+from target.embedded.faults import UnusedFaultWarning
+from target.embedded.http_sites import SiteResources
+from target.embedded.sites import StretchedPair
+
+_HONOURED_OPTIONS = (
+    "volume portal access discovery login log_level allow_faults fault_control fault_token_file fault_token_env".split()
+)
+
+
+@asynccontextmanager
+async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[StretchedPair, str]]:
+    """Run two sites in a temporary directory. Yield them and the URL of their control interface. Raises UserError."""
+    _check_options(options)
+    control = parse_fault_control(options, allows_faults=True)
+    assert control is not None
+    with (
+        warnings.catch_warnings(action="ignore", category=UnusedFaultWarning),  # pairvol run prints these itself
+        TemporaryDirectory(prefix="pairvol-") as directory,
+        closing(StretchedPair(Path(directory), partial(_configure, options))) as pair,
+        closing(SiteResources(pair)) as resources,
+    ):
+        async with serving_http_control(resources.list_routes(), *control) as url:
+            yield pair, url
+
+
+def _check_options(options: argparse.Namespace) -> None:
+    for name, default in vars(parse_array_arguments([])).items():
+        if name not in _HONOURED_OPTIONS and getattr(options, name) != default:
+            raise UserError(f"--{name.replace('_', '-')} cannot be combined with --two-sites", fix="omit one of them")
+    if options.volume and (len(options.volume) > 1 or {",", "="}.intersection(options.volume[0])):
+        raise UserError(
+            f"--volume {options.volume[-1]}: --two-sites serves one volume without settings",
+            fix="give only its size, as in --volume 1G",
+        )
+    ports = [parse_address(text, "--portal").port for text in options.portal or ()]
+    if ports and (len(ports) != 2 or 0 in ports):
+        raise UserError(
+            f"--portal {options.portal[-1]}: --two-sites needs one fixed port for each site",
+            fix="omit --portal, or give it twice, as in --portal 0.0.0.0:3260 --portal 0.0.0.0:3261",
+        )
+
+
+def _configure(options: argparse.Namespace, site: str, config: ArrayConfig) -> ArrayConfig:
+    if options.volume:
+        size_bytes = parse_volume_option(options.volume[0], 0).size_bytes
+        config = replace(config, volumes=(replace(config.volumes[0], size_bytes=size_bytes),))
+    portal = options.portal and [f"{options.portal['ab'.index(site)]},{config.portal_groups[0].tag}"]
+    return apply_options(config, vars(options) | {"portal": portal})

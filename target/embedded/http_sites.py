@@ -1,0 +1,96 @@
+"""The HTTP resources of two sites: the methods of ``StretchedPair``, and each array's below ``/sites/NAME``. [IO]"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar, cast
+
+from aiohttp import web
+
+from storage_model.errors import UserError
+from storage_model.faults.syntax import parse_seconds
+from target.array.fault_control.http_control import ArrayResources, Handler, describe_routes, read_text
+from target.embedded.sites import WAIT_SECONDS, Site, StretchedPair
+
+_T = TypeVar("_T")
+_POLL_SECONDS = 0.01
+_FOR_UNPAIRED_ARRAYS = ("/power-cut", "/snapshots")
+
+
+class SiteResources:
+    """The request handlers. The blocking methods of ``pair`` run in one thread, so that none sees half a restart."""
+
+    def __init__(self, pair: StretchedPair) -> None:
+        self._pair = pair
+        self._thread = ThreadPoolExecutor(1, "pairvol-sites")
+
+    def close(self) -> None:
+        """Wait for the method that is running."""
+        self._thread.shutdown(cancel_futures=True)
+
+    def list_routes(self) -> list[web.RouteDef]:
+        pair = self._pair
+        routes = [
+            web.get("/", self._describe),
+            web.post("/link/cut", self._cut_link),
+            web.post("/link/delay", self._delay_link),
+            web.post("/link/restore", partial(self._change, pair.link.restore)),
+            web.post("/witness/stop", partial(self._change, pair.witness.stop)),
+            web.post("/witness/start", partial(self._change, pair.witness.start)),
+            web.get("/wait/failover", partial(self._wait, pair.wait_for_failover)),
+            web.get("/wait/mirrored", partial(self._wait, pair.wait_until_mirrored)),
+            web.get("/wait/protected", partial(self._wait, pair.wait_until_protected)),
+        ]
+        for site in pair.a, pair.b:
+            prefix, own = f"/sites/{site.name}", {"/kill": site.kill, "/restart": site.restart}
+            routes += [web.post(prefix + path, partial(self._change, method)) for path, method in own.items()]
+            for route in ArrayResources(site.testbed).list_routes():
+                if route.path not in own and not route.path.startswith(_FOR_UNPAIRED_ARRAYS):
+                    handler = partial(_handle_at, site, cast(Handler, route.handler))
+                    routes.append(web.route(route.method, prefix + route.path.rstrip("/"), handler))
+        return routes
+
+    async def _call(self, method: Callable[[], _T]) -> _T:
+        return await asyncio.wrap_future(self._thread.submit(method))
+
+    async def _describe(self, request: web.Request) -> web.Response:
+        state = await self._call(self._pair.describe)
+        return web.json_response({"urls": self._pair.urls, "state": state, "routes": describe_routes(request.app)})
+
+    async def _change(self, method: Callable[[], None], request: web.Request) -> web.Response:
+        await self._call(method)
+        return web.Response(status=204)
+
+    async def _cut_link(self, request: web.Request) -> web.Response:
+        if (mode := await read_text(request)) not in ("", "silent"):
+            raise UserError(f"link cut {mode!r} is unknown", fix="send silent, or an empty body")
+        return await self._change(partial(self._pair.link.cut, silent=bool(mode)), request)
+
+    async def _delay_link(self, request: web.Request) -> web.Response:
+        seconds = parse_seconds("delay", await read_text(request))
+        return await self._change(partial(self._pair.link.delay, seconds), request)
+
+    async def _wait(self, wait: Callable[[float], Site | None], request: web.Request) -> web.Response:
+        """Poll ``wait`` without blocking the thread, which the request that ends the wait may need."""
+        seconds = parse_seconds("timeout", request.query.get("timeout", str(WAIT_SECONDS)))
+        deadline = time.monotonic() + seconds
+        while True:
+            with suppress(TimeoutError):
+                site = await self._call(partial(wait, 0))
+                return web.json_response({"site": site.name, "url": site.url}) if site else web.Response(status=204)
+            if time.monotonic() > deadline:
+                raise web.HTTPGatewayTimeout(text=f"waited {seconds:g} s; {await self._call(self._pair.describe)}\n")
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+async def _handle_at(site: Site, handler: Handler, request: web.Request) -> web.StreamResponse:
+    """Run a handler of ``ArrayResources`` in the event loop of its array."""
+
+    async def handle() -> web.StreamResponse:
+        return await handler(request)
+
+    await request.read()  # caches the body, because only this event loop may use the connection
+    return await asyncio.wrap_future(site.thread.submit(handle()))
