@@ -24,7 +24,7 @@ from target.scsi.commands.block import (
 )
 from target.scsi.commands.supported import check_supported
 from target.scsi.unit.command_context import CommandContext, invalid_field
-from target.scsi.unit.logical_unit import MAXIMUM_ATOMIC_WRITE_BYTES, LogicalUnit, PairCoordinator
+from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
 from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 
 _NON_READING_OPCODES = (
@@ -49,7 +49,7 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     lba, count = int.from_bytes(cdb[2:10], "big"), cdb[12] << 8 | cdb[13]
     check_range(lu, lba, count)
     length = count * lu.block_length
-    if length > MAXIMUM_ATOMIC_WRITE_BYTES:
+    if count > lu.limits.maximum_atomic_transfer_length:
         raise invalid_field(12)
     if lu.physical_block_length != lu.block_length:
         _check_aligned(lu, lba, count)

@@ -13,13 +13,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, NotStarted
 from target.runtime.completion import Completion
 from target.scsi.unit.command_context import CommandContext, invalid_field
-from target.scsi.unit.logical_unit import (
-    MAXIMUM_COMPARE_AND_WRITE_BLOCKS,
-    MAXIMUM_TRANSFER_BYTES,
-    LinkTransfer,
-    LogicalUnit,
-    PairCoordinator,
-)
+from target.scsi.unit.logical_unit import LinkTransfer, LogicalUnit, PairCoordinator
 from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 
 CHUNK_BYTES = 1 << 20
@@ -58,7 +52,7 @@ def parse_transfer(context: CommandContext) -> tuple[int, int, int]:
     block_count = lu.block_count
     if lba + count > block_count or lba >= block_count:
         check_range(lu, lba, count)
-    if count * lu.block_length > MAXIMUM_TRANSFER_BYTES:
+    if count > lu.limits.maximum_transfer_length:
         raise invalid_field(_TRANSFER_LENGTH_BYTE[cdb_length(context.cdb[0])])
     return fields
 
@@ -352,7 +346,7 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
     """
     lu, task, cdb = context.lu, context.task, context.cdb
     lba, count = int.from_bytes(cdb[2:10], "big"), cdb[13]
-    if count > MAXIMUM_COMPARE_AND_WRITE_BLOCKS:
+    if count > lu.limits.maximum_compare_and_write_length:
         raise invalid_field(13)
     check_range(lu, lba, count)
     length = count * lu.block_length

@@ -6,23 +6,12 @@ from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_copy import third_party_copy_page
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense, to_sense_data
-from storage_model.volume import AtomicVolume, EncryptingVolume, InTransition
+from storage_model.volume import EncryptingVolume, InTransition
 from target.scsi.commands.supported import supported_rows
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.command_row import CommandRow
-from target.scsi.unit.logical_unit import (
-    MAXIMUM_ATOMIC_WRITE_BYTES,
-    MAXIMUM_COMPARE_AND_WRITE_BLOCKS,
-    MAXIMUM_TRANSFER_BYTES,
-    MAXIMUM_UNMAP_BYTES,
-    MAXIMUM_UNMAP_DESCRIPTORS,
-    MAXIMUM_WRITE_SAME_BYTES,
-    LogicalUnit,
-)
+from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import TaskOutcome
-
-_UNMAP_GRANULARITY_BYTES = 4096
-"""The granularity at which file systems punch holes. A smaller range is zeroed but stays allocated."""
 
 
 def check_ready(lu: LogicalUnit) -> None:
@@ -114,7 +103,7 @@ def _vpd_body(context: CommandContext, page_code: int) -> bytes:
         case pages.VpdPage.THIRD_PARTY_COPY:
             return third_party_copy_page(_copy_commands(context), lu.block_length)
         case pages.VpdPage.BLOCK_LIMITS:
-            return _block_limits(lu)
+            return lu.limits.encode()
         case pages.VpdPage.BLOCK_DEVICE_CHARACTERISTICS:
             keyed = isinstance(lu.volume, EncryptingVolume)
             return pages.block_device_characteristics(block_erase=lu.is_thin, cryptographic_erase=keyed)
@@ -129,42 +118,6 @@ def _copy_commands(context: CommandContext) -> list[tuple[int, list[int]]]:
         if row.service_action is not None and row.operation_code in actions:
             actions[row.operation_code].append(row.service_action)
     return list(actions.items())
-
-
-def _block_limits(lu: LogicalUnit) -> bytes:
-    """Build the body of the Block Limits VPD page (SBC-3 6.6.4). The UNMAP limits are 0 unless the LU is thin."""
-    block_length = lu.block_length
-    atomic = isinstance(lu.volume, AtomicVolume)
-    # Atomic writes cover whole physical blocks. 0 means no restriction (SBC-4 6.6.4).
-    alignment = lu.physical_block_length // block_length if lu.physical_block_length > block_length else 0
-    unmap = {
-        "maximum_unmap_lba_count": MAXIMUM_UNMAP_BYTES // block_length,
-        "maximum_unmap_block_descriptor_count": MAXIMUM_UNMAP_DESCRIPTORS,
-        "optimal_unmap_granularity": max(_UNMAP_GRANULARITY_BYTES // block_length, 1),
-        "unmap_granularity_alignment": 0x80000000,  # UGAVALID, alignment 0
-    }
-    return bytes(
-        pages.BLOCK_LIMITS.build(
-            {
-                "wsnz": int(lu.is_thin),
-                "maximum_compare_and_write_length": MAXIMUM_COMPARE_AND_WRITE_BLOCKS,
-                # Linux derives io_min and io_opt from the two optimal values, and mkfs treats those as RAID stripe unit
-                # and width. A volume has no stripes, so report one physical block and 0 (not reported).
-                "optimal_transfer_length_granularity": lu.physical_block_length // block_length,
-                "maximum_transfer_length": MAXIMUM_TRANSFER_BYTES // block_length,
-                "optimal_transfer_length": 0,
-                "maximum_prefetch_length": MAXIMUM_TRANSFER_BYTES // block_length,
-                **(unmap if lu.is_thin else dict.fromkeys(unmap, 0)),
-                "maximum_write_same_length": MAXIMUM_WRITE_SAME_BYTES // block_length,
-                # Any write up to this length is atomic (SBC-4 4.29). Atomic boundaries are unsupported.
-                "maximum_atomic_transfer_length": MAXIMUM_ATOMIC_WRITE_BYTES // block_length if atomic else 0,
-                "atomic_alignment": alignment if atomic else 0,
-                "atomic_transfer_length_granularity": alignment if atomic else 0,
-                "maximum_atomic_transfer_length_with_atomic_boundary": 0,
-                "maximum_atomic_boundary_size": 0,
-            }
-        )
-    )
 
 
 async def report_luns(context: CommandContext) -> TaskOutcome:

@@ -30,12 +30,7 @@ from target.scsi.commands.block import (
 )
 from target.scsi.commands.supported import check_supported
 from target.scsi.unit.command_context import CommandContext, invalid_field, invalid_parameter
-from target.scsi.unit.logical_unit import (
-    MAXIMUM_UNMAP_BYTES,
-    MAXIMUM_UNMAP_DESCRIPTORS,
-    MAXIMUM_WRITE_SAME_BYTES,
-    LogicalUnit,
-)
+from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _UNMAP_DESCRIPTOR = Struct(">QI4x")  # SBC-3 5.28.2: LBA, number of blocks
@@ -124,13 +119,13 @@ async def unmap(context: CommandContext) -> TaskOutcome:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
     descriptors_length = min(parameters[2] << 8 | parameters[3], length - 8)
     whole = descriptors_length // _UNMAP_DESCRIPTOR.size  # a partial last one is ignored (SBC-3 5.28.2)
-    if whole > MAXIMUM_UNMAP_DESCRIPTORS:
+    if whole > lu.limits.maximum_unmap_block_descriptor_count > 0:
         raise invalid_parameter(2)
     ranges = list(_UNMAP_DESCRIPTOR.iter_unpack(parameters[8 : 8 + whole * _UNMAP_DESCRIPTOR.size]))
     for lba, blocks in ranges:
         if blocks or lba > lu.block_count:  # an empty range may start at the end of the LU (SBC-3 5.28.2)
             check_range(lu, lba, blocks)
-    if sum(blocks for _, blocks in ranges) * lu.block_length > MAXIMUM_UNMAP_BYTES:
+    if sum(blocks for _, blocks in ranges) > lu.limits.maximum_unmap_lba_count > 0:
         raise invalid_parameter(8)
     for lba, blocks in _merge_adjacent(ranges):
         if cdb[1] & UNMAP_ANCHOR:
@@ -174,7 +169,7 @@ async def write_same(context: CommandContext) -> TaskOutcome:
     to_the_end = not count
     if to_the_end:
         count = lu.block_count - lba
-    if (to_the_end and lu.is_thin) or count * lu.block_length > MAXIMUM_WRITE_SAME_BYTES:
+    if (to_the_end and lu.limits.wsnz) or count > lu.limits.maximum_write_same_length > 0:
         raise invalid_field(7 if context.cdb[0] == OperationCode.WRITE_SAME_10 else 10)
     if not no_data and len(task.data_out) != lu.block_length:
         # The pattern must be exactly one block (SBC-3 5.40).

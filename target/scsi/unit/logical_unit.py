@@ -4,7 +4,7 @@ from asyncio import Lock
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.request import PairRequest
@@ -18,7 +18,15 @@ from storage_model.standards.scsi_pages import Designator, DesignatorType, unit_
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import UNMAP_PIECE_BYTES, BatchVolume, Buffer, DirectVolume, VectoredVolume, Volume
+from storage_model.volume import (
+    UNMAP_PIECE_BYTES,
+    AtomicVolume,
+    BatchVolume,
+    Buffer,
+    DirectVolume,
+    VectoredVolume,
+    Volume,
+)
 from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.background_operation import (
     BackgroundOperation,
@@ -32,20 +40,12 @@ from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.copy_operations import CopyOperations
 from target.scsi.unit.diagnostic_buffers import DiagnosticBuffers
 from target.scsi.unit.io_statistics import ErrorCounters, IoStatistics
+from target.scsi.unit.limits import default_limits
 from target.scsi.unit.reservations import Aptpl, ConflictLog, ReservationStore
 from target.scsi.unit.task import ScsiTask
 from target.scsi.unit.task_set import TaskSet
 from target.scsi.unit.unit_attention import UnitAttentions
 
-MAXIMUM_TRANSFER_BYTES: Final = 32 << 20
-"""Maximum data transfer of one command. Reported in the Block Limits VPD page; bounds memory per command."""
-MAXIMUM_COMPARE_AND_WRITE_BLOCKS = 255
-MAXIMUM_ATOMIC_WRITE_BYTES = 1 << 20
-"""Maximum size of one WRITE ATOMIC. The data is written twice and held in memory until both writes finish."""
-MAXIMUM_UNMAP_BYTES = 512 << 20
-MAXIMUM_UNMAP_DESCRIPTORS = 256
-MAXIMUM_WRITE_SAME_BYTES = 128 << 20
-"""Maximum size of one WRITE SAME, chosen so that a non-zero pattern is written in well under a second."""
 MAX_SLOW_PIECES = 128
 """Maximum number of ``LogicalUnit.slow_pieces``. Even the shortest piece copies a whole region."""
 
@@ -341,11 +341,13 @@ class LogicalUnit:
         """The volume, if it completes I/O by callback; otherwise None."""
         self.io_stats: IoStatistics | None = None
         """The I/O counters. None until statistics are first requested, because counting costs CPU time."""
+        self.block_length = volume.block_length
+        self.physical_block_length = physical_block_length or volume.block_length
+        self.is_removable, self.is_thin = removable, thin
         self.volume = volume
         self.identity = identity
         self.pair = pair
         self.gateway: GatewayCoordinator | None = None
-        self.is_removable, self.is_thin = removable, thin
         self.is_snapshot = False
         """True for an exported snapshot."""
         self.reservation = Reservation()
@@ -384,8 +386,6 @@ class LogicalUnit:
         self.throttle: ThrottleFunction = no_throttle
         self.erase_snapshots = erase_snapshots
         self._is_read_only = write_protected
-        self.block_length = volume.block_length
-        self.physical_block_length = physical_block_length or volume.block_length
         self.mode_pages: dict[int, bytearray] = {}
         self.reset_mode_pages()
 
@@ -400,6 +400,13 @@ class LogicalUnit:
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
         self.vectored_volume = volume if isinstance(volume, VectoredVolume) else None
         self.batch_volume = volume if isinstance(volume, BatchVolume) else None
+        self.limits = default_limits(
+            self.block_length,
+            self.physical_block_length,
+            is_thin=self.is_thin,
+            is_atomic=isinstance(volume, AtomicVolume),
+        )
+        """The limits that the LU reports."""
         self.slow_pieces = InflightLimit(MAX_SLOW_PIECES, UNMAP_PIECE_BYTES)
         """The pieces of UNMAP and WRITE SAME in flight that may copy data to a snapshot.
 

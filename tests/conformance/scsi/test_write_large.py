@@ -3,7 +3,8 @@
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.scsi.commands.block import MAX_VOLUME_WRITE_BYTES
 from target.scsi.device_server import DeviceServer
-from target.scsi.unit.logical_unit import MAXIMUM_TRANSFER_BYTES, LogicalUnit, UnitIdentity
+from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from tests.support.fake_disk import FakeDisk
 
 

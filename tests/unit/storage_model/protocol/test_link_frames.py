@@ -23,7 +23,7 @@ from storage_model.protocol.link_frames import (
     encode_parts,
 )
 from target.configuration.volumes import MAX_NAME_LENGTH, MAX_VOLUMES
-from target.scsi.unit.logical_unit import MAXIMUM_TRANSFER_BYTES
+from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
 from tests.support.campaigns import examples
 
 _uint32 = st.integers(0, 0xFFFFFFFF)
