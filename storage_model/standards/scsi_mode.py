@@ -28,6 +28,8 @@ ALL_PAGES = 0x3F
 ALL_SUBPAGES = 0xFF
 SUBPAGE_FORMAT = 0x40
 """The SPF bit in the first byte of a page: the header has a subpage code and a two-byte length."""
+DPOFUA = 0x10
+"""The bit in the header of the mode data with which a disk reports that it supports DPO and FUA."""
 
 CACHING_WCE = (2, 0x04)
 CONTROL_D_SENSE = (2, 0x04)
@@ -39,7 +41,8 @@ CONTROL_SWP = (4, 0x08)
 class ModePageLayout:
     """A mode page: its default bytes, header included, and the bits that MODE SELECT may change."""
 
-    page: ModePage
+    page: int
+    """The page and subpage code, combined as in ``ModePage``."""
     default: bytes
     changeable: bytes
 

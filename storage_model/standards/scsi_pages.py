@@ -3,7 +3,7 @@
 These formats are not on the data path, so target and initiator share their ``construct`` declarations.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from hashlib import sha256
@@ -110,7 +110,7 @@ class Association(IntEnum):
 
 
 _PROTOCOL_ISCSI = 0x5
-_CODE_SET = {
+_CODE_SET: dict[int, int] = {
     DesignatorType.T10_VENDOR_ID: 2,
     DesignatorType.NAA: 1,
     DesignatorType.RELATIVE_TARGET_PORT: 1,
@@ -128,7 +128,7 @@ class Designator:
     association: int = Association.LOGICAL_UNIT
 
     def encode(self) -> bytes:
-        code_set = _CODE_SET.get(DesignatorType(self.designator_type), 1)
+        code_set = _CODE_SET.get(self.designator_type, 1)
         # PIV marks the protocol identifier as valid. It may be set only for ports and devices.
         port_or_device = self.association != Association.LOGICAL_UNIT
         return (
@@ -154,7 +154,23 @@ def decode_designators(page: bytes) -> list[Designator]:
     return designators
 
 
-def _name_string(name: str) -> bytes:
+def split_records(data: bytes, noun: str, measure: Callable[[bytes], int]) -> list[bytes]:
+    """Split ``data`` into records. ``measure`` returns the length of the first. Raises ValueError if one is cut off."""
+    records = []
+    while data:
+        if (length := measure(data)) > len(data):
+            raise ValueError(f"the {noun} that starts with {data[:4].hex(' ')} has {len(data)} of its {length} bytes")
+        records.append(data[:length])
+        data = data[length:]
+    return records
+
+
+def split_designators(body: bytes) -> list[bytes]:
+    """Return the encoded designation descriptors in ``body``. Raises ValueError."""
+    return split_records(body, "designator", lambda rest: 4 + int.from_bytes(rest[3:4]))
+
+
+def name_string(name: str) -> bytes:
     """Encode a SCSI name string: UTF-8, NUL-terminated, padded to a multiple of four bytes (SPC-4 7.8.6.11)."""
     encoded = name.encode() + b"\0"
     return encoded.ljust(-(-len(encoded) // 4) * 4, b"\0")
@@ -181,7 +197,7 @@ def unit_designators(unique_name: str, vendor: str = "PAIRVOL") -> tuple[Designa
 
 def _port_name(target_iqn: str, relative_target_port: int) -> Designator:
     """Return the name designator of a target port. Its portal group tag is its relative ID (RFC 7143 §4.4.4)."""
-    name = _name_string(f"{target_iqn},t,0x{relative_target_port:04x}")
+    name = name_string(f"{target_iqn},t,0x{relative_target_port:04x}")
     return Designator(DesignatorType.SCSI_NAME_STRING, name, Association.TARGET_PORT)
 
 
@@ -195,7 +211,7 @@ def port_designators(target_iqn: str, relative_target_port: int) -> tuple[Design
         Designator(DesignatorType.RELATIVE_TARGET_PORT, port_number, Association.TARGET_PORT),
         Designator(DesignatorType.TARGET_PORT_GROUP, port_number, Association.TARGET_PORT),
         _port_name(target_iqn, relative_target_port),
-        Designator(DesignatorType.SCSI_NAME_STRING, _name_string(target_iqn), Association.TARGET_DEVICE),
+        Designator(DesignatorType.SCSI_NAME_STRING, name_string(target_iqn), Association.TARGET_DEVICE),
     )
 
 
@@ -265,6 +281,7 @@ READ_CAPACITY_16 = c.Struct(
     "provisioning" / c.Int16ub,
     "reserved" / c.Padding(16),
 )
+LBPME = 0x8000
 LBPME_LBPRZ = 0xC000
 """READ CAPACITY(16) byte 14: provisioning is managed, unmapped blocks read as zeros (SBC-3 5.16.2)."""
 

@@ -257,6 +257,8 @@ class FastPath:
                 break
             if cmd_sn != (exp_cmd_sn + count) & _SN_MASK or count > credit or lba + (blocks or 1) > unit.block_count:
                 break
+            if expected > unit.max_transfer_bytes:
+                break
             length = blocks * unit.block_length
             if kind == _READ:
                 space -= BHS_LENGTH + length

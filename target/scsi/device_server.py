@@ -36,6 +36,7 @@ from target.runtime.completion import Completion
 from target.scsi.admission import Admission
 from target.scsi.check_condition import build_check_condition, end_task, map_volume_error
 from target.scsi.commands.block import synchronize_cache
+from target.scsi.commands.supported import is_missing, reject_command
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.fault_effects import inject_faults, make_row_for_reply
@@ -439,6 +440,8 @@ class DeviceServer:
         if len(cdb) < _CDB_LENGTH:
             cdb = cdb.ljust(_CDB_LENGTH, b"\0")
         row = find_row(cdb)
+        if lu.features.missing_commands and is_missing(row, lu) and not isinstance(task, CopyManagerTask):
+            row = None
         if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
             lu.stale_nexuses[nexus] = None
             return execute_without_unit(task, self.visible_units(nexus), self.build_report)
@@ -453,7 +456,7 @@ class DeviceServer:
             if attention is not None and attention in RESET_CONDITIONS:
                 raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
             if row is None:
-                row = make_row_for_reply(self.faults, task, unsupported_command(ROWS_BY_OPCODE[cdb[0]] is not None))
+                row = make_row_for_reply(self.faults, task, reject_command(cdb[0], COMMAND_ROWS, lu))
             status = self._admission.check(lu, nexus, row, cdb, attention)
         except CheckCondition as error:
             if error.sense_key == SenseKey.UNIT_ATTENTION:

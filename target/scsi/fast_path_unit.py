@@ -35,6 +35,7 @@ class FastPathUnit:
         "io_stats",
         "is_writable",
         "is_write_through",
+        "max_transfer_bytes",
         "volume",
     )
 
@@ -47,6 +48,7 @@ class FastPathUnit:
         self.volume = volume
         self.block_length = lu.block_length
         self.block_count = lu.block_count
+        self.max_transfer_bytes = lu.max_transfer_bytes
         self.is_writable = is_writable
         self.is_write_through = lu.is_write_through
         self.io_stats = lu.io_stats

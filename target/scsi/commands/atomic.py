@@ -24,6 +24,7 @@ from target.scsi.commands.block import (
 )
 from target.scsi.commands.supported import check_supported
 from target.scsi.unit.command_context import CommandContext, invalid_field
+from target.scsi.unit.limits import MAXIMUM_ATOMIC_WRITE_BYTES
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
 from target.scsi.unit.task import PEER_NEXUS, ScsiTask, TaskOutcome
 
@@ -38,7 +39,7 @@ _NON_READING_OPCODES = (
 
 
 async def write_atomic(context: CommandContext) -> TaskOutcome:
-    """Execute WRITE ATOMIC(16). LBA and length must be multiples of the physical block size.
+    """Execute WRITE ATOMIC(16). LBA and length must be aligned as the Block Limits page reports.
 
     The CDB usage mask has already rejected a non-zero ATOMIC BOUNDARY.
     """
@@ -49,10 +50,9 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     lba, count = int.from_bytes(cdb[2:10], "big"), cdb[12] << 8 | cdb[13]
     check_range(lu, lba, count)
     length = count * lu.block_length
-    if count > lu.limits.maximum_atomic_transfer_length:
+    if count > lu.limits.maximum_atomic_transfer_length or length > MAXIMUM_ATOMIC_WRITE_BYTES:
         raise invalid_field(12)
-    if lu.physical_block_length != lu.block_length:
-        _check_aligned(lu, lba, count)
+    _check_aligned(lu, lba, count)
     if not count:
         return TaskOutcome()
     if len(task.data_out) != length:
@@ -92,10 +92,9 @@ async def _write_in_turn(
 
 def _check_aligned(lu: LogicalUnit, lba: int, count: int) -> None:
     """Enforce ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH GRANULARITY of the Block Limits page (SBC-4 6.6.4)."""
-    unit = lu.physical_block_length // lu.block_length
-    if lba % unit:
+    if lba % (lu.limits.atomic_alignment or 1):
         raise invalid_field(2)
-    if count % unit:
+    if count % (lu.limits.atomic_transfer_length_granularity or 1):
         raise invalid_field(12)
 
 

@@ -52,7 +52,7 @@ def parse_transfer(context: CommandContext) -> tuple[int, int, int]:
     block_count = lu.block_count
     if lba + count > block_count or lba >= block_count:
         check_range(lu, lba, count)
-    if count > lu.limits.maximum_transfer_length:
+    if count * lu.block_length > lu.max_transfer_bytes:
         raise invalid_field(_TRANSFER_LENGTH_BYTE[cdb_length(context.cdb[0])])
     return fields
 
@@ -449,7 +449,7 @@ async def read_capacity_16(context: CommandContext) -> TaskOutcome:
             "block_length": lu.block_length,
             "protection": 0,
             "exponents": (lu.physical_block_length // lu.block_length).bit_length() - 1,
-            "provisioning": pages.LBPME_LBPRZ if lu.is_thin else 0,
+            "provisioning": lu.provisioning_field,
         }
     )
     return context.data_in(data, int.from_bytes(context.cdb[10:14], "big"))

@@ -55,7 +55,9 @@ class _SegmentCopy:
 
         A copy to a higher LBA of the same LU runs backwards, so that it cannot overwrite unread source blocks.
         """
-        length = min(CHUNK_BYTES, self.length_bytes - self.done_bytes)
+        limit = min(CHUNK_BYTES, self.source.max_transfer_bytes, self.destination.max_transfer_bytes)
+        block_length = max(self.source.block_length, self.destination.block_length)
+        length = min(limit - limit % block_length or block_length, self.length_bytes - self.done_bytes)
         segment = self.segment
         ahead = segment.destination_lba > segment.source_lba
         if self.source is self.destination and ahead:

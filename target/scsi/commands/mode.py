@@ -6,7 +6,6 @@ from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_mode import (
     ALL_PAGES,
     ALL_SUBPAGES,
-    MODE_PAGES,
     NO_PAGE,
     SUBPAGE_FORMAT,
     ModePage,
@@ -18,7 +17,6 @@ from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import TaskOutcome
 
 _WP = 0x80
-_DPOFUA = 0x10
 _DBD = 0x08
 _LLBAA = 0x10
 
@@ -33,16 +31,16 @@ async def mode_sense(context: CommandContext) -> TaskOutcome:
     page_control, page_code, subpage = cdb[2] >> 6, cdb[2] & 0x3F, cdb[3]
     if page_control == _SAVED:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.SAVING_PARAMETERS_NOT_SUPPORTED)
-    layouts = _select_layouts(page_code, subpage)
+    layouts = _select_layouts(lu, page_code, subpage)
     if not lu.has_write_cache and page_control == _CURRENT and any(each.page == ModePage.CACHING for each in layouts):
         lu.write_through_nexuses |= {context.task.nexus}
     long_lba = not six and bool(cdb[1] & _LLBAA)
     descriptor = b"" if cdb[1] & _DBD else _block_descriptor(lu, long_lba)
     body = descriptor + b"".join(_get_page(lu, layout, page_control) for layout in layouts)
     protected = lu.is_write_protected or context.server.is_read_only(context.task.nexus)
-    device_specific = _DPOFUA | (_WP if protected else 0)
+    device_specific = lu.features.device_specific | (_WP if protected else 0)
     if six:
-        header = bytes((len(body) + 3, 0, device_specific, len(descriptor)))
+        header = bytes((min(len(body) + 3, 0xFF), 0, device_specific, len(descriptor)))
     else:
         header = (
             (len(body) + 6).to_bytes(2, "big")
@@ -52,11 +50,11 @@ async def mode_sense(context: CommandContext) -> TaskOutcome:
     return context.data_in(header + body, allocation_length)
 
 
-def _select_layouts(page_code: int, subpage: int) -> list[ModePageLayout]:
+def _select_layouts(lu: LogicalUnit, page_code: int, subpage: int) -> list[ModePageLayout]:
     """Return the mode pages that PAGE CODE and SUBPAGE CODE select (SPC-4 table 189)."""
-    if (page_code, subpage) == (NO_PAGE, 0):
+    if (page_code, subpage) == (NO_PAGE, 0) and NO_PAGE not in lu.mode_pages:
         return []
-    of_page = [layout for layout in MODE_PAGES if page_code in (ALL_PAGES, layout.page_code)]
+    of_page = [layout for layout in lu.features.mode_layouts if page_code in (ALL_PAGES, layout.page_code)]
     if not of_page:
         raise invalid_field(2, 5)
     if page_code == ALL_PAGES and subpage not in (0, ALL_SUBPAGES):
@@ -139,7 +137,7 @@ def _parse_pages(lu: LogicalUnit, parameters: bytes, offset: int) -> dict[int, b
     """Return the new contents of each changed page. Non-changeable bits must keep their values (SPC-4 6.9.1)."""
     changed: dict[int, bytearray] = {}
     while offset < len(parameters):
-        layout = _find_layout(parameters, offset)
+        layout = _find_layout(lu, parameters, offset)
         page = bytearray(parameters[offset : offset + len(layout.default)])
         header = layout.header_length
         same = header if page[1:header] == layout.default[1:header] else 0
@@ -158,7 +156,7 @@ def _parse_pages(lu: LogicalUnit, parameters: bytes, offset: int) -> dict[int, b
     return changed
 
 
-def _find_layout(parameters: bytes, offset: int) -> ModePageLayout:
+def _find_layout(lu: LogicalUnit, parameters: bytes, offset: int) -> ModePageLayout:
     """Return the layout of the mode page at ``offset``. Raises ``CheckCondition`` for an unknown page."""
     page_code, subpage = parameters[offset] & 0x3F, 0
     if parameters[offset] & SUBPAGE_FORMAT:
@@ -166,7 +164,7 @@ def _find_layout(parameters: bytes, offset: int) -> ModePageLayout:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
         subpage = parameters[offset + 1]
     has_subpage_format = bool(parameters[offset] & SUBPAGE_FORMAT)
-    for layout in MODE_PAGES:
+    for layout in lu.features.mode_layouts:
         if (layout.page_code, layout.subpage) == (page_code, subpage) and has_subpage_format is bool(subpage):
             return layout
     raise invalid_parameter(offset)

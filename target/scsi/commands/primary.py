@@ -7,9 +7,9 @@ from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_copy import third_party_copy_page
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense, to_sense_data
 from storage_model.volume import EncryptingVolume, InTransition
-from target.scsi.commands.supported import supported_rows
+from target.scsi.commands.supported import list_commands
 from target.scsi.unit.command_context import CommandContext, invalid_field
-from target.scsi.unit.command_row import CommandRow
+from target.scsi.unit.features import ListedCommand
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import TaskOutcome
 
@@ -80,13 +80,15 @@ async def inquiry(context: CommandContext) -> TaskOutcome:
             removable=lu.is_removable,
             ports=len(context.server.port_groups if lu.gateway is None else lu.gateway.group_states()),
         )
-        return context.data_in(data, allocation_length)
-    body = _vpd_body(context, cdb[2])
+        return context.data_in(identity.present_inquiry(data), allocation_length)
+    body = lu.identity.present_vpd(cdb[2], _vpd_body(context, cdb[2]))
+    if body is None:
+        raise invalid_field(2)
     context.server.lun_identities.record_inquiry(nexus, lu, cdb[2])
     return context.data_in(pages.vpd_page(cdb[2], body), allocation_length)
 
 
-def _vpd_body(context: CommandContext, page_code: int) -> bytes:
+def _vpd_body(context: CommandContext, page_code: int) -> bytes | None:
     lu = context.lu
     match page_code:
         case pages.VpdPage.SUPPORTED_PAGES:
@@ -109,7 +111,7 @@ def _vpd_body(context: CommandContext, page_code: int) -> bytes:
             return pages.block_device_characteristics(block_erase=lu.is_thin, cryptographic_erase=keyed)
         case pages.VpdPage.LOGICAL_BLOCK_PROVISIONING:
             return pages.THIN_PROVISIONING_BODY if lu.is_thin else pages.FULL_PROVISIONING_BODY
-    raise invalid_field(2)
+    return None
 
 
 def _copy_commands(context: CommandContext) -> list[tuple[int, list[int]]]:
@@ -208,9 +210,9 @@ async def report_supported_operation_codes(context: CommandContext) -> TaskOutco
     options, operation_code = cdb[2] & 0x07, cdb[3]
     service_action = cdb[4] << 8 | cdb[5]
     allocation_length = int.from_bytes(cdb[6:10], "big")
-    rows = supported_rows(context.server.command_rows, context.lu)
+    rows = list_commands(context.server.command_rows, context.lu)
     if options == 0:
-        body = b"".join(_command_descriptor(row, with_timeouts) for row in rows)
+        body = b"".join(row.encode(with_timeouts=with_timeouts) for row in rows)
         return context.data_in(len(body).to_bytes(4, "big") + body, allocation_length)
     if options > 3:
         raise invalid_field(2)
@@ -226,23 +228,7 @@ async def report_supported_operation_codes(context: CommandContext) -> TaskOutco
     return context.data_in(_one_command_data(found, with_timeouts), allocation_length)
 
 
-def _timeouts_descriptor(row: CommandRow) -> bytes:
-    """Encode the command timeouts descriptor, with a recommended timeout but no nominal time (SPC-4 6.34.4)."""
-    return (10).to_bytes(2, "big") + b"\0\0" + b"\0\0\0\0" + row.timeout_seconds.to_bytes(4, "big")
-
-
-def _command_descriptor(row: CommandRow, with_timeouts: bool) -> bytes:
-    flags = (0x02 if with_timeouts else 0) | (0x01 if row.service_action is not None else 0)
-    return (
-        bytes((row.operation_code, 0))
-        + (row.service_action or 0).to_bytes(2, "big")
-        + bytes((0, flags))
-        + row.length.to_bytes(2, "big")
-        + (_timeouts_descriptor(row) if with_timeouts else b"")
-    )
-
-
-def _one_command_data(row: CommandRow | None, with_timeouts: bool) -> bytes:
+def _one_command_data(row: ListedCommand | None, with_timeouts: bool) -> bytes:
     """Encode the one_command parameter data (SPC-4 6.34.3).
 
     SUPPORT is 011b (conforms to the standard), or 001b (unsupported) without CDB usage data if ``row`` is None.
@@ -252,9 +238,9 @@ def _one_command_data(row: CommandRow | None, with_timeouts: bool) -> bytes:
     flags = 0x03 | (0x80 if with_timeouts else 0)
     return (
         bytes((0, flags))
-        + row.length.to_bytes(2, "big")
+        + len(row.usage).to_bytes(2, "big")
         + row.usage
-        + (_timeouts_descriptor(row) if with_timeouts else b"")
+        + (row.encode_timeouts() if with_timeouts else b"")
     )
 
 

@@ -1,6 +1,6 @@
 """The rules that determine which commands of the command table a given logical unit supports."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from storage_model.errors import CheckCondition
@@ -8,7 +8,9 @@ from storage_model.standards.scsi_cdb import UNMAP_BIT, OperationCode
 from storage_model.standards.scsi_sanitize import Sanitize
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import AtomicVolume, EncryptingVolume
+from target.scsi.unit.command_context import unsupported_command
 from target.scsi.unit.command_row import CommandRow
+from target.scsi.unit.features import ListedCommand
 from target.scsi.unit.logical_unit import LogicalUnit
 
 
@@ -30,9 +32,25 @@ def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
     return True
 
 
-def supported_rows(rows: Iterable[CommandRow], lu: LogicalUnit) -> list[CommandRow]:
-    """Return the rows that REPORT SUPPORTED OPERATION CODES reports for the LU."""
-    return [_clear_unmap_bit(row) if not lu.is_thin else row for row in rows if is_supported(row, lu)]
+def list_commands(rows: Iterable[CommandRow], lu: LogicalUnit) -> Sequence[ListedCommand]:
+    """Return the commands that REPORT SUPPORTED OPERATION CODES reports for the LU."""
+    return lu.features.listed_commands or [
+        list_command(row if lu.is_thin else _clear_unmap_bit(row)) for row in rows if is_supported(row, lu)
+    ]
+
+
+def list_command(row: CommandRow) -> ListedCommand:
+    return ListedCommand(row.operation_code, row.service_action, row.usage, row.timeout_seconds)
+
+
+def is_missing(row: CommandRow | None, lu: LogicalUnit) -> bool:
+    """Return True if the command set of the LU lacks a command of the command table."""
+    return row is not None and (row.operation_code, row.service_action) in lu.features.missing_commands
+
+
+def reject_command(operation_code: int, rows: Iterable[CommandRow], lu: LogicalUnit) -> CheckCondition:
+    """Build the error for a command that the LU does not know. It depends on whether it has other service actions."""
+    return unsupported_command(any(row.operation_code == operation_code and not is_missing(row, lu) for row in rows))
 
 
 def _clear_unmap_bit(row: CommandRow) -> CommandRow:

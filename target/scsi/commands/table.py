@@ -430,6 +430,7 @@ def _index_rows(rows: Sequence[CommandRow]) -> tuple[OpcodeEntry, ...]:
 
 
 ROWS_BY_OPCODE = _index_rows(COMMAND_ROWS)
+ROWS_BY_KEY = {(each.operation_code, each.service_action): each for each in COMMAND_ROWS}
 
 
 def find_row(cdb: bytes) -> CommandRow | None:

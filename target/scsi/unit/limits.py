@@ -1,7 +1,7 @@
 """The limits that a logical unit reports in its Block Limits VPD page, and enforces (SBC-4 6.6.4)."""
 
-from dataclasses import asdict, dataclass, replace
-from typing import Final
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Final, Self
 
 from storage_model.standards.scsi_pages import BLOCK_LIMITS
 
@@ -38,6 +38,22 @@ class BlockLimits:
     atomic_transfer_length_granularity: int = 0
     maximum_atomic_transfer_length_with_atomic_boundary: int = 0
     maximum_atomic_boundary_size: int = 0
+
+    @classmethod
+    def decode(cls, body: bytes) -> Self:
+        """Parse the body of the VPD page. The fields that a short page lacks are 0."""
+        values = BLOCK_LIMITS.parse(body.ljust(BLOCK_LIMITS.sizeof(), b"\0"))
+        return cls(*(values[field.name] for field in fields(cls)))
+
+    def with_maximum_transfer(self, blocks: int) -> Self:
+        """Return the limits with this maximum transfer length, and with no other transfer length above it."""
+        return replace(
+            self,
+            maximum_transfer_length=blocks,
+            optimal_transfer_length=min(self.optimal_transfer_length, blocks),
+            maximum_compare_and_write_length=min(self.maximum_compare_and_write_length, blocks),
+            maximum_atomic_transfer_length=min(self.maximum_atomic_transfer_length, blocks),
+        )
 
     def encode(self) -> bytes:
         """Return the body of the VPD page."""

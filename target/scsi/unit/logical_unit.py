@@ -13,8 +13,9 @@ from storage_model.protocol.pair_status import PairStatus
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.reservations.request import PrOutRequest
 from storage_model.reservations.unit import Reservation
-from storage_model.standards.scsi_mode import CACHING_WCE, CONTROL_D_SENSE, CONTROL_SWP, MODE_PAGES, ModePage
-from storage_model.standards.scsi_pages import Designator, DesignatorType, unit_designators
+from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_mode import CACHING_WCE, CONTROL_D_SENSE, CONTROL_SWP, ModePage
+from storage_model.standards.scsi_pages import LBPME_LBPRZ, Designator, DesignatorType, unit_designators
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
@@ -39,13 +40,18 @@ from target.scsi.unit.block_range_lock import BlockRange, BlockRangeLock
 from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.copy_operations import CopyOperations
 from target.scsi.unit.diagnostic_buffers import DiagnosticBuffers
+from target.scsi.unit.features import OWN_FEATURES, UnitFeatures
 from target.scsi.unit.io_statistics import ErrorCounters, IoStatistics
-from target.scsi.unit.limits import default_limits
+from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES, default_limits
 from target.scsi.unit.reservations import Aptpl, ConflictLog, ReservationStore
 from target.scsi.unit.task import ScsiTask
 from target.scsi.unit.task_set import TaskSet
 from target.scsi.unit.unit_attention import UnitAttentions
 
+_FAST_PATH_COMMANDS = frozenset(
+    (OperationCode[f"{name}_{length}"], None) for name in ("READ", "WRITE", "SYNCHRONIZE_CACHE") for length in (10, 16)
+)
+"""The commands that the fast path executes without a look at the LU's command set."""
 MAX_SLOW_PIECES = 128
 """Maximum number of ``LogicalUnit.slow_pieces``. Even the shortest piece copies a whole region."""
 
@@ -287,6 +293,14 @@ class UnitIdentity:
             return (Designator(DesignatorType.NAA, bytes.fromhex(self.serial.removeprefix(IMPORTED_WWID_PREFIX))),)
         return self.designators or unit_designators(f"VIRTUAL DISK {self.serial}")
 
+    def present_inquiry(self, own: bytes) -> bytes:
+        """Return the standard INQUIRY data for hosts, given pairvol's ``own``. A device profile overrides this."""
+        return own
+
+    def present_vpd(self, page_code: int, own: bytes | None) -> bytes | None:
+        """Like :meth:`present_inquiry`, for the body of a VPD page. None means that the page does not exist."""
+        return own
+
     @property
     def linux_wwid(self) -> str:
         """The WWID as ``multipath -ll`` and /dev/disk/by-id show it: "3", then the NAA designator."""
@@ -312,6 +326,12 @@ class LogicalUnit:
     may be replaced by a filter over the same blocks.
     """
 
+    direct_volume: DirectVolume | None
+    """The volume, if it supports non-blocking reads and writes; otherwise None."""
+    vectored_volume: VectoredVolume | None
+    """The volume, if it supports the vectored I/O of the transport's fast path; otherwise None."""
+    batch_volume: BatchVolume | None
+    """The volume, if it completes I/O by callback; otherwise None."""
     write_through_nexuses: frozenset[ITNexus] = frozenset()
     """The nexuses that have read WCE = 0. The LU writes through until they have logged out, whatever WCE is.
 
@@ -329,21 +349,19 @@ class LogicalUnit:
         removable: bool = False,
         thin: bool = True,
         physical_block_length: int | None = None,
+        features: UnitFeatures = OWN_FEATURES,
         reservation_store: ReservationStore | None = None,
         erase_snapshots: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.lun = lun
-        self.direct_volume: DirectVolume | None
-        """The volume, if it supports non-blocking reads and writes; otherwise None."""
-        self.vectored_volume: VectoredVolume | None
-        """The volume, if it supports the vectored I/O of the transport's fast path; otherwise None."""
-        self.batch_volume: BatchVolume | None
-        """The volume, if it completes I/O by callback; otherwise None."""
         self.io_stats: IoStatistics | None = None
         """The I/O counters. None until statistics are first requested, because counting costs CPU time."""
         self.block_length = volume.block_length
         self.physical_block_length = physical_block_length or volume.block_length
         self.is_removable, self.is_thin = removable, thin
+        self.features = features
+        own_field = LBPME_LBPRZ if thin else 0
+        self.provisioning_field = own_field if features.provisioning_field is None else features.provisioning_field
         self.volume = volume
         self.identity = identity
         self.pair = pair
@@ -398,20 +416,27 @@ class LogicalUnit:
         self._volume = volume
         self.block_count = volume.size_bytes // volume.block_length
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
-        self.vectored_volume = volume if isinstance(volume, VectoredVolume) else None
+        has_fast_path = self.features.missing_commands.isdisjoint(_FAST_PATH_COMMANDS)
+        self.vectored_volume = volume if has_fast_path and isinstance(volume, VectoredVolume) else None
         self.batch_volume = volume if isinstance(volume, BatchVolume) else None
-        self.limits = default_limits(
-            self.block_length,
-            self.physical_block_length,
-            is_thin=self.is_thin,
-            is_atomic=isinstance(volume, AtomicVolume),
-        )
-        """The limits that the LU reports."""
+        self._set_limits(is_atomic=isinstance(volume, AtomicVolume))
         self.slow_pieces = InflightLimit(MAX_SLOW_PIECES, UNMAP_PIECE_BYTES)
         """The pieces of UNMAP and WRITE SAME in flight that may copy data to a snapshot.
 
         Each volume gets its own limit, because a piece may hang on the one that it replaces.
         """
+
+    def _set_limits(self, *, is_atomic: bool) -> None:
+        features, block_length = self.features, self.block_length
+        self.limits = features.limits or default_limits(
+            block_length, self.physical_block_length, is_thin=self.is_thin, is_atomic=is_atomic
+        )
+        """The limits that the LU reports."""
+        if features.max_transfer_bytes is not None:
+            self.limits = self.limits.with_maximum_transfer(features.max_transfer_bytes // block_length)
+        reported_bytes = self.limits.maximum_transfer_length * block_length
+        self.max_transfer_bytes = min(reported_bytes, MAXIMUM_TRANSFER_BYTES) or MAXIMUM_TRANSFER_BYTES
+        """The longest transfer that the LU accepts."""
 
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool
@@ -451,12 +476,12 @@ class LogicalUnit:
 
     def reset_mode_pages(self) -> None:
         """Restore the default mode pages. Saved pages are not supported (SPC-4 7.5.1)."""
-        self.mode_pages = {layout.page: bytearray(layout.default) for layout in MODE_PAGES}
+        self.mode_pages = {layout.page: bytearray(layout.default) for layout in self.features.mode_layouts}
         self.apply_mode_pages()
 
     def apply_mode_pages(self) -> None:
-        """Cache the mode page settings in plain attributes for the data path."""
-        caching, control = self.mode_pages[ModePage.CACHING], self.mode_pages[ModePage.CONTROL]
+        """Cache the mode page settings in plain attributes for the data path. An absent page counts as zeros."""
+        caching, control = (self.mode_pages.get(page, bytes(8)) for page in (ModePage.CACHING, ModePage.CONTROL))
         self.has_write_cache = bool(caching[CACHING_WCE[0]] & CACHING_WCE[1])
         self.is_write_through = not self.has_write_cache or bool(self.write_through_nexuses)
         self.uses_descriptor_sense = bool(control[CONTROL_D_SENSE[0]] & CONTROL_D_SENSE[1])
