@@ -71,6 +71,8 @@ class NegotiatedParameters:
     first_burst_length: int = 65536
     initial_r2t: bool = True
     immediate_data: bool = True
+    values: dict[str, str] = field(default_factory=dict, compare=False)
+    """The text of each key that was negotiated, or that the target declared."""
 
 
 @dataclass(slots=True)
@@ -229,6 +231,7 @@ class InitiatorLogin:
 
     def _apply(self, key: str, value: str) -> None:
         result = self.result
+        result.values[key] = value
         match key:
             case "AuthMethod":
                 if value == "CHAP":

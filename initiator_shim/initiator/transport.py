@@ -70,10 +70,10 @@ class IscsiSession:
         parameters = SessionParameters(
             initiator_name, isid, target_name, header_digest=digest, data_digest=digest, chap=chap
         )
-        return await cls._open(host, port, parameters, timeout, keepalive)
+        return await cls.open(host, port, parameters, timeout, keepalive)
 
     @classmethod
-    async def _open(
+    async def open(
         cls, host: str, port: int, parameters: SessionParameters, timeout: float, keepalive: float | None = None
     ) -> "IscsiSession":
         """Connect and log in, following login redirects (RFC 7143 §11.13.5, class 1)."""
@@ -253,7 +253,7 @@ async def discover(
 ) -> list[tuple[str, list[str]]]:
     """Run SendTargets=All and return each target's name and ``host:port,tpgt`` addresses (RFC 7143 appendix C)."""
     parameters = SessionParameters(initiator_name, DEFAULT_ISID, chap=chap)
-    session = await IscsiSession._open(host, port, parameters, timeout)
+    session = await IscsiSession.open(host, port, parameters, timeout)
     try:
         pairs = await session.text({"SendTargets": "All"}, timeout)
     finally:
