@@ -16,7 +16,7 @@ from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Buffer, NotReady
-from target.array.served_volume import make_identity
+from target.array.emulation import make_features, make_identity
 from target.array.storage import Storage
 from target.array.store_identity import ForeignFileOfOtherSize, ForeignStore
 from target.configuration.config import ArrayConfig
@@ -163,6 +163,7 @@ def _make_unpaired_unit(storage: Storage, volume: VolumeConfig) -> LogicalUnit:
         make_identity(volume, wwid),
         thin=volume.thin,
         physical_block_length=volume.physical_block_length,
+        features=make_features(volume),
     )
     unit.set_offline(Offline(_CODE))
     return unit

@@ -34,6 +34,7 @@ from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, BackingStore, has_atomic_writes, is_stalled
+from target.array.emulation import list_missing_features, make_features, make_identity
 from target.array.storage import Storage
 from target.array.store_identity import StoreIdentity
 from target.configuration.config import ArrayConfig
@@ -173,8 +174,16 @@ class ServedVolume:
             removable=config.removable,
             thin=config.thin,
             physical_block_length=config.physical_block_length,
+            features=make_features(config),
             erase_snapshots=partial(snapshots.erase, config.name, "erased by SANITIZE"),
         )
+        if config.device_profile and (missing := ", ".join(list_missing_features(config.device_profile, unit))):
+            log.warning(
+                "volume %s: device profile %s promises features that pairvol lacks: %s",
+                config.name,
+                config.emulate,
+                missing,
+            )
         unit.reservation.apply(reservations.load())
         unit.is_restoring = snapshots.find_unfinished_restore(config.name) is not None  # before its pair can resync
         return unit
@@ -375,11 +384,6 @@ class ServedVolume:
             await context.snapshots.forget(self.name)
         elif has_snapshots or (backend.regular_file is not None and (is_replica or not is_removed)):
             await context.storage.closed_volumes.record(self.name, backend.volume_id, backend.regular_file)
-
-
-def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
-    """Return the identity of an unpaired volume. A paired volume cannot set its vendor, product or revision."""
-    return UnitIdentity(wwid, designators=(), **config.inquiry_fields)
 
 
 def make_throttle(bytes_per_second: int) -> Throttle:

@@ -9,7 +9,7 @@ import signal
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -30,12 +30,13 @@ from target.array.array import Array
 from target.array.fault_control.control import Testbed
 from target.cli.command import print_error
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document, parse_toml
+from target.configuration.device_profiles.files import attach_device_profile
 from target.configuration.drop_ins import label_drop_in_keys, merge_drop_ins
 from target.configuration.lun_history import assign_numbers
 from target.configuration.monitoring import WebConfig
-from target.configuration.options import apply_options, parse_volume_option
+from target.configuration.options import apply_options
 from target.configuration.schema import Document, parse_address, write_table
-from target.configuration.volume_files import make_paths_absolute
+from target.configuration.volume_files import load_volume_option
 from target.management.context import Context
 from target.management.monitoring import fetch_peer_report
 from target.management.service import ManagementService
@@ -126,7 +127,8 @@ def _merge_files(
         document["volumes"] = assign_numbers(document.get("volumes", []), history)
     credentials = os.environ.get("CREDENTIALS_DIRECTORY")
     labels = label_drop_in_keys(drop_ins, state_dir or "")
-    return parse_document(document, source, os.path.abspath(credentials) if credentials else None, labels)
+    config = parse_document(document, source, os.path.abspath(credentials) if credentials else None, labels)
+    return replace(config, volumes=tuple(map(attach_device_profile, config.volumes)))
 
 
 def _read_file(options: argparse.Namespace) -> Document:
@@ -151,7 +153,7 @@ def _find_state_dir(options: argparse.Namespace, document: Document) -> str | No
 
 
 def _config_from_options(options: argparse.Namespace, state_dir: str | None) -> ArrayConfig:
-    volumes = tuple(make_paths_absolute(parse_volume_option(text, lun)) for lun, text in enumerate(options.volume))
+    volumes = tuple(load_volume_option(text, lun) for lun, text in enumerate(options.volume))
     names: set[str] = set()
     for volume in volumes:
         if volume.name in names:

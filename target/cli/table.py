@@ -8,6 +8,7 @@ _MODULES = {
     "serve": "serve",
     "shim": "shim",
     "run": "run",
+    "capture": "capture",
     "init": "setup",
     "join": "setup",
     "health": "status",

@@ -122,8 +122,10 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
 
     @property
     def login(self) -> tuple[tuple[str, str], ...]:
-        """The configured login keys, with their values as login text."""
-        return tuple((key, str(value)) for key, value in write_table(self.login_section).items())
+        """The login keys, with their values as login text: those configured, over those of the first device profile."""
+        tables = (write_table(each.device_profile.login) for each in self.volumes if each.device_profile)
+        keys = next(filter(None, tables), {}) | write_table(self.login_section)
+        return tuple((key, str(value)) for key, value in keys.items())
 
     @property
     def broker(self) -> Broker | None:

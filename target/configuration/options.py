@@ -138,10 +138,11 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
     """
     where = f"--volume {text}"
     values = _split_volume_option(text, where)
-    if values.pop("thin", False) and "full" in values:
+    if "thin" in values and "full" in values:
         raise UserError(f"{where}: a volume is thin or full, not both", fix="omit one of them")
-    if values.pop("full", False):
-        values["provisioning"] = "full"
+    for provisioning in ("thin", "full"):
+        if values.pop(provisioning, False):
+            values["provisioning"] = provisioning
     if "memory" in values and "file" in values:
         raise UserError(f"{where}: a volume is in memory or in a file, not both", fix="omit one of them")
     if values.keys().isdisjoint(("size", "file", "rbd", "nbd")):
@@ -149,7 +150,7 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
             f"{where}: the size is missing", fix="give it first (such as 1GiB), or name an existing file=PATH"
         )
     labels = dict.fromkeys(("name", "size", "block", "physical", "rbd", "nbd"), where)  # their errors say enough
-    origin = Origin(where, option_names={}, labels=labels)
+    origin = Origin(where, option_names={"max_transfer": "max-transfer"}, labels=labels)
     return read_table(VolumeConfig, {"name": f"volume{lun}"} | values, origin, lun)
 
 

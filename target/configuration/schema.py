@@ -48,6 +48,8 @@ class Origin:
     """The name of each key on the command line, or None for a file."""
     labels: Mapping[str, str] = field(default_factory=dict, compare=False)
     """The labels of the keys that were set elsewhere, such as in a drop-in, by :meth:`path`."""
+    given_keys: frozenset[str] = field(default=frozenset(), compare=False)
+    """The keys that the user has written, even if with their default value."""
 
     def __str__(self) -> str:
         return f"{self.source}: {self.table}" if self.table else self.source
@@ -194,6 +196,7 @@ def read_table(table: type[_Table], values: Any, origin: Origin, position: int =
     for former, name in table.renamed_keys.items():
         if former in values:
             values = {name: values[former]} | {key: value for key, value in values.items() if key != former}
+    origin = replace(origin, given_keys=frozenset(values))
     values = table.implicit_values(values, position) | values
     result = table(origin=origin, **read_keys(list_keys(table), values, origin))
     result.check()

@@ -8,6 +8,8 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from target.configuration.config import ArrayConfig
+from target.configuration.device_profiles.files import attach_device_profile
+from target.configuration.options import parse_volume_option
 from target.configuration.volumes import VolumeConfig
 from target.volumes.store_access import access_store
 
@@ -15,8 +17,9 @@ _AUTO_NAMED_FILE = re.compile(r"volume[0-9]+\.img")
 """The default file names of ``--volume`` options without ``name=``, as chosen by ``config.assign_default_files``."""
 
 
-def make_paths_absolute(volume: VolumeConfig) -> VolumeConfig:
-    """Resolve the ``file`` and ``ceph_conf`` paths of a ``--volume`` option against the working directory."""
+def load_volume_option(text: str, lun: int) -> VolumeConfig:
+    """Parse a ``--volume`` option, read its device profile, and make its paths absolute. Raises UserError."""
+    volume = attach_device_profile(parse_volume_option(text, lun))
     volume = replace(volume, ceph_conf=volume.ceph_conf and os.path.abspath(volume.ceph_conf))
     return volume if volume.file is None else replace(volume, file=os.path.abspath(volume.file))
 

@@ -9,8 +9,10 @@ from msgspec import Meta, field
 from storage_model.errors import UserError
 from storage_model.health.facts import VolumeVerb
 from storage_model.options.sizes import check_whole_blocks, format_exact_size, parse_size
+from target.configuration.device_profiles.profile import DeviceProfile
 from target.configuration.schema import (
     FILE_ONLY,
+    NOT_A_KEY,
     RELOADABLE,
     Converted,
     Document,
@@ -22,6 +24,7 @@ from target.configuration.schema import (
     list_keys,
     one_of,
 )
+from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
 
 MAX_VOLUMES = 4096
 MAX_LUN = 16383
@@ -147,6 +150,14 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     """The product in the INQUIRY data: 1 to 16 printable ASCII characters. Default: VIRTUAL DISK."""
     revision: Annotated[str | None, _inquiry_text(4), Metavar("TEXT"), Help("revision in the INQUIRY data")] = None
     """The revision in the INQUIRY data: 1 to 4 printable ASCII characters. Default: 0001."""
+    emulate: Annotated[str | None, Metavar("FILE"), Help("device profile, or tgt, lio or scsi_debug")] = None
+    """A [device profile](device-profiles.md): a file, `"tgt"`, `"lio"` or `"scsi_debug"`."""
+    max_transfer_bytes: Annotated[
+        int | None, Converted(parse_size, format_exact_size), Metavar("SIZE"), Help("longest read or write")
+    ] = field(name="max_transfer", default=None)
+    """The longest read or write, at most 32 MiB. Default: the device profile's, or 32 MiB."""
+    device_profile: Annotated[DeviceProfile | None, NOT_A_KEY] = None
+    """The contents of ``emulate``, once ``attach_device_profile`` has read them."""
 
     @property
     def inquiry_fields(self) -> dict[str, str]:
@@ -166,6 +177,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             "is write-protected, and the peer must be able to write to a replica": self.write_protected,
             "is removable, and a medium cannot be ejected at only one site": self.removable,
             "is encrypted, and its key exists at only one site": self.encrypted,
+            "has a device profile, and failover needs pairvol's own identity and commands": self.emulate is not None,
+            "sets max_transfer, and both replicas must report the same limits": self.max_transfer_bytes is not None,
         }
         # The arrays do not compare these fields, and multipathd selects the settings of a path by them.
         obstacles |= {f"sets {key}, and both replicas must report pairvol's own": True for key in self.inquiry_fields}
@@ -196,6 +209,13 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             raise UserError(f"{label('size')} is missing", fix="it is required unless file, rbd or nbd is set")
         if self.size_bytes is not None:
             check_whole_blocks(self.size_bytes, block, label("size"))
+        if (limit := self.max_transfer_bytes) is not None and (
+            limit % block or not 0 < limit <= MAXIMUM_TRANSFER_BYTES
+        ):
+            raise UserError(
+                f"{label('max_transfer')}: a limit of {limit} bytes is not possible",
+                fix=f"give a multiple of {block}, up to {format_exact_size(MAXIMUM_TRANSFER_BYTES)}",
+            )
         self._check_remote_store(label("rbd" if self.nbd is None else "nbd"))
 
     def _check_remote_store(self, where: str) -> None:
@@ -218,7 +238,9 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
                 f"{where}: an RBD or NBD volume cannot be encrypted (it has no key file)",
                 fix="encrypt it on the server",
             )
-        if not self.thin:
+        if self.rbd and self.emulate:
+            raise UserError(f"{where}: gateway failover needs pairvol's own identity and commands", fix="omit emulate")
+        if not self.thin and not self.emulate:
             raise UserError(
                 f"{where}: an RBD or NBD volume cannot be fully provisioned, because the server reserves no space",
                 fix="omit full",

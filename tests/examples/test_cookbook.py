@@ -4,6 +4,8 @@ The tests use the built-in initiator. To test your own, keep the lines that set 
 to ``array.url`` instead of calling ``device()``. A comment names the public bug report that a test recreates.
 """
 
+from pathlib import Path
+
 import pytest
 
 from pairvol.testing import (
@@ -83,6 +85,27 @@ def test_unit_attentions_report_power_on_and_growth(iscsi_array: IscsiArray) -> 
     disk = iscsi_array.device(clear_unit_attention=False)
     iscsi_array.resize("128M")
     assert [disk.send(TEST_UNIT_READY).sense for _ in range(3)] == ["6/29/00", "6/2A/09", None]
+
+
+# Other disks
+
+
+def test_long_transfer_must_be_split(iscsi_array_factory: ArrayFactory) -> None:
+    disk = iscsi_array_factory("64M,max-transfer=64K").device()
+    assert read(disk, blocks=128).is_good
+    assert read(disk, blocks=129).sense == "5/24/00"
+
+
+def test_disk_lacks_a_command(iscsi_array_factory: ArrayFactory) -> None:
+    disk = iscsi_array_factory("64M,emulate=scsi_debug").device()
+    assert disk.send("5e 00 0000000000 0008 00", read=8).sense == "5/20/00"  # PERSISTENT RESERVE IN
+
+
+def test_page_from_a_bug_report(iscsi_array_factory: ArrayFactory, tmp_path: Path) -> None:
+    (tmp_path / "limits.hex").write_text("00 b0 00 0c 01 01 00 01  00 00 40 00 00 00 40 00")  # LIO's short page
+    (tmp_path / "disk.toml").write_text('vpd_file = "limits.hex"')
+    disk = iscsi_array_factory(f"64M,emulate={tmp_path}/disk.toml").device()
+    assert len(disk.send("12 01 b0 0040 00", read=64).data) == 16
 
 
 # Timeouts and lost connections

@@ -25,9 +25,8 @@ from target.array.array import Array
 from target.array.reload import ConfigBuilder, Reloader
 from target.array.served_volume import ServedVolume
 from target.configuration.config import ArrayConfig, assign_default_files
-from target.configuration.options import parse_volume_option
 from target.configuration.schema import Document, check_unique
-from target.configuration.volume_files import make_paths_absolute
+from target.configuration.volume_files import load_volume_option
 from target.configuration.volumes import MAX_VOLUMES, VolumeConfig
 from target.faults.history import RequestHistory
 from target.faults.injector import FaultInjector, Timer
@@ -213,7 +212,7 @@ class Testbed:
             if len(used) >= MAX_VOLUMES:
                 raise UserError(f"an array can have at most {MAX_VOLUMES} volumes")
             lun = next(lun for lun in count() if lun not in used)
-            self._added_volumes.append(make_paths_absolute(parse_volume_option(text, lun)))
+            self._added_volumes.append(load_volume_option(text, lun))
             try:
                 await self.reloader.apply({})
             except UserError:

@@ -31,6 +31,8 @@ volume settings for --volume (a [[volumes]] section has equivalent keys):
   encrypted        encrypt the data with a key that SANITIZE can replace; a file's key is stored in PATH.key
   name=NAME        the volume's name (default: volume0, volume1, ...)
   vendor=TEXT      the vendor in the INQUIRY data (default: PAIRVOL); likewise product=TEXT and revision=TEXT
+  emulate=FILE     behave like the disk in this device profile (see pairvol capture), or like tgt, lio or scsi_debug
+  max-transfer=N   report and enforce this size limit for a read or write, such as 64K (default: 32MiB)
   quorum           mark the volume as a cluster's quorum disk
 
 access rule settings for --access (an [[access]] section uses '_' for '-', and the lists addresses, luns and volumes):

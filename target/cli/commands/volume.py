@@ -1,6 +1,7 @@
 """The commands of ``pairvol volume``. [IO]"""
 
 import argparse
+import os
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
@@ -33,6 +34,7 @@ from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
 from target.cli.selection import add_json, find_volume
+from target.configuration.device_profiles.files import SHIPPED
 from target.configuration.schema import Help, Metavar
 from target.configuration.volumes import list_add_options
 from target.volumes.block_device import find_stable_path
@@ -45,6 +47,7 @@ Without --active-active or --active-passive, the volume exists at this site only
 an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
 
 A volume in memory, or one that is encrypted, write-protected or removable, or has INQUIRY strings, is always local.
+So is one with --emulate or --max-transfer.
 
 examples:
   pairvol volume add db 100G --active-active --group shop
@@ -123,6 +126,8 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
         raise UserError(f"{args.size!r} is not a size", fix=f"put the name first: volume add {args.size} {args.name}")
     given = {name: value for name, value in vars(args).items() if value is not None}
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
+    if args.emulate and args.emulate not in SHIPPED:
+        given["emulate"] = os.path.abspath(args.emulate)
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
     options = {key.name: given[key.name] for key in list_add_options().values() if key.name in given}
     return VolumeAddRequest(**fields, options=options)

@@ -5,6 +5,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import asdict
@@ -21,6 +22,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
+from target.configuration.device_profiles.files import SHIPPED, attach_device_profile
 from target.configuration.lun_history import first_free
 from target.configuration.schema import Document, Origin, read_table, write_table
 from target.configuration.volumes import MAX_LUN, Pending, VolumeConfig, check_name, list_add_options, parse_volume_size
@@ -45,6 +47,7 @@ from target.management.volume.facts import (
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
+from target.volumes.store_access import access_store
 
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
@@ -93,7 +96,7 @@ class Addition:
 @handles(VOLUME_ADD)
 async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResult:
     """Add a volume, or replicate a local one. Return its LUN, WWID and URLs once it is protected."""
-    name, wanted = request.name, _parse_volume(context, request)
+    name, wanted = request.name, await _attach_profile(context, request, _parse_volume(context, request))
     settings = _parse_settings(request, wanted)
     if settings.mode is Mode.LOCAL:
         return await _add_local(context, request, wanted, settings)
@@ -121,8 +124,11 @@ def _parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
     options = {key.name: option for option, key in list_add_options().items()}
     if unknown := request.options.keys() - (options.keys() - asdict(request).keys()):
         raise UserError(f"volume add has no option {min(unknown)[:40]!r}", fix="see pairvol volume add --help")
-    values: Document = {"name": check_name(request.name, "volume name"), **request.options, "block": request.block}
-    values |= {"quorum": request.quorum, "provisioning": "full" if request.full else "thin"}
+    values: Document = {"name": check_name(request.name, "volume name"), **request.options, "quorum": request.quorum}
+    if str(request.block) != "512":  # a device profile replaces the defaults, but no value that is given
+        values["block"] = request.block
+    if request.full:
+        values["provisioning"] = "full"
     if request.size is not None:
         values["size"] = str(parse_volume_size(request.size, "size", "--{key} {value}"))
     stores = [
@@ -158,6 +164,17 @@ def check_fence(fence: str | None, mode: Mode) -> None:
     if fence is not None and mode is not Mode.REPLICATED:
         fix = "give --active-passive as the only mode, or omit --fence"
         raise UserError(f"--fence {fence} does not apply to {mode} volumes", fix=fix)
+
+
+async def _attach_profile(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeConfig:
+    """Return ``wanted`` with the device profile of ``--emulate``, if any. Raises UserError."""
+    if wanted.emulate is None:
+        return wanted
+    if request.wwid is not None:
+        raise UserError("--wwid and --emulate both determine the WWID", fix="omit one of them")
+    if wanted.emulate not in SHIPPED and not context.is_local:
+        raise UserError("--emulate FILE works only on the array's machine", fix="run the command there")
+    return await access_store(SHIPPED.get(wanted.emulate, Path(wanted.emulate)), partial(attach_device_profile, wanted))
 
 
 def _parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:

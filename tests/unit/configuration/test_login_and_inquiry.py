@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.array.served_volume import make_identity
+from target.array.emulation import make_identity
 from target.cli.commands.serve import load_configuration
 from target.configuration.config import config_document, parse_config, parse_document
 from target.configuration.options import parse_volume_option

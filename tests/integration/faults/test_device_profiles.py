@@ -1,0 +1,299 @@
+"""Volumes that emulate a disk, and ``pairvol capture``. tests/system/linux/device_profiles.py uses the real disks."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSites
+from scripts.harness.processes import ROOT
+from storage_model.errors import UserError
+from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Segment, encode_copy_request
+from storage_model.standards.scsi_pages import decode_designators, unmap_parameter_list, vpd_page
+from target.cli.commands.serve import load_configuration
+from target.cli.main import main
+from target.configuration.device_profiles.files import SHIPPED, load_device_profile
+from target.configuration.device_profiles.identifiers import anonymize
+from target.configuration.device_profiles.profile import DeviceProfile
+from target.configuration.login import LoginConfig
+from target.configuration.reload import volume_changes
+from target.scsi.unit.limits import BlockLimits
+from target.testing import ArrayFactory, Device
+
+INVALID_FIELD, INVALID_OPCODE = "5/24/00", "5/20/00"
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def capture(capsys: pytest.CaptureFixture[str]):
+    def run(*arguments: str) -> DeviceProfile:
+        assert main(["capture", *arguments]) == 0
+        Path("captured.toml").write_text(capsys.readouterr().out)
+        return load_device_profile("captured.toml", "")
+
+    return run
+
+
+def emulating(text: str) -> str:
+    Path("disk.toml").write_text(text)
+    return "8M,emulate=disk.toml"
+
+
+def tgt_without(commands: str) -> str:
+    return emulating(re.sub(rf".*# ({commands})\n", "", SHIPPED["tgt"].read_text()))
+
+
+def read_vpd(disk: Device, code: int) -> bytes:
+    return disk.send(f"12 01 {code:02x} 1000 00", read=4096).data
+
+
+@pytest.mark.parametrize("name", SHIPPED)
+def test_capture_of_an_emulation_returns_its_profile(iscsi_array_factory: ArrayFactory, capture, name: str) -> None:
+    shipped, captured = load_device_profile(name, ""), capture(iscsi_array_factory(f"8M,emulate={name}").url)
+    assert replace(captured, vpd=shipped.vpd, login=shipped.login) == shipped
+    assert captured.login == shipped.login or name == "scsi_debug"
+    assert {code: len(body) for code, body in captured.vpd.items()} == {
+        code: len(body) for code, body in shipped.vpd.items()
+    }
+    assert all(captured.vpd[code] == body for code, body in shipped.vpd.items() if code >= 0xB0)
+
+
+def test_capture_uses_chap_and_only_reads(iscsi_array_factory: ArrayFactory, capture, monkeypatch) -> None:
+    array = iscsi_array_factory("8M,block=4096", chap=("user", "a-secret-of-16-b"), login={"HeaderDigest": "CRC32C"})
+    monkeypatch.setenv("SECRET", "a-secret-of-16-b")
+    assert main(["capture", array.url]) == 2
+    profile = capture(array.url, "--chap-user=user", "--chap-secret-env=SECRET")
+    assert (profile.login.header_digest, profile.login.data_digest) == ("CRC32C", None)
+    assert {each.cdb[:2].hex() for each in array.commands} == {"1200", "1201", "9e10", "5a00", "a30c"}
+    assert {each.kind.name for each in array.requests} == {"LOGIN", "COMMAND", "LOGOUT"}
+    assert iscsi_array_factory("8M,emulate=captured.toml").device().send("08 000000 01 00", read=4096).data == bytes(
+        4096
+    )
+
+
+def test_capture_of_an_old_disk_uses_older_commands(iscsi_array_factory: ArrayFactory, capture) -> None:
+    array = iscsi_array_factory(tgt_without("READ CAPACITY 16|MODE SENSE 10|REPORT SUPPORTED OPERATION CODES"))
+    profile = capture(array.url)
+    assert profile.mode and profile.mode.pages[8][2] == 0x14
+    assert {each.key for each in profile.commands}.isdisjoint({(0x9E, 0x10), (0x5A, None), (0xA3, 0x0C)})
+    assert {each.cdb[0] for each in array.commands} == {0x12, 0x9E, 0x25, 0x5A, 0x1A, 0xA3}
+
+
+def test_failed_capture_prints_one_line_and_no_profile(iscsi_array_factory: ArrayFactory, capsys) -> None:
+    array = iscsi_array_factory()
+    array.fail(on="MODE SENSE(10)", sense="2/04/01")
+    for disk, message in {
+        array.url: "MODE SENSE 10 failed with NOT READY",
+        array.url[:-1] + "7": "is not a disk",
+        array.url[:-2]: "needs a target and a LUN",
+        "/dev/null": "give a SCSI device",
+    }.items():
+        assert main(["capture", disk]) == 2
+        output, error = capsys.readouterr()
+        assert not output and message in error and error.count("\n") == 1
+
+
+def test_capture_removes_identifiers_from_every_place(iscsi_array_factory: ArrayFactory, capture) -> None:
+    secret = b"QZXW"
+    naa = bytes.fromhex("01030010 60014050") + secret * 3
+    others = {"0201": b"ACME    ", "0102": bytes(4), "0107": bytes(12), "010a": b"\x10" + bytes(13), "0200": b""}
+    designators = b"".join(
+        bytes.fromhex(f"{kind} 00 {len(start) + 4:02x}") + start + secret for kind, start in others.items()
+    )
+    identify = bytearray(512)
+    for offset in (20, 220, 258, 352):
+        identify[offset : offset + 4] = secret
+    pages = {
+        0x80: secret * 2,
+        0x83: naa + designators + b"\x03\x08\x00\x18iqn.2026-11.com.QZXW\0\0\0\0",
+        0x84: bytes(2) + secret,
+        0x85: b"\x01\0\0\x0chttp://QZXW\0",
+        0x88: bytes.fromhex("00000001 00000000 00000014") + naa,
+        0x89: bytes(56) + identify,
+        0xB2: b"\0\x01\0\0" + naa,
+        0xC0: secret,
+    }
+    inquiry = (
+        bytes.fromhex("00000602 5f000002")
+        + b"ACME    ''' "
+        + secret * 2
+        + b"    0001"
+        + secret * 5
+        + bytes(40)
+        + secret
+    )
+    vpd = b"".join(vpd_page(*page) for page in pages.items())
+    mode = bytes(8) + b"\x20\x04" + secret
+    text = f"keep_identifiers = true\ninquiry = '{inquiry.hex()}'\nvpd = '{vpd.hex()}'\nmode = '{mode.hex()}'"
+    url = iscsi_array_factory(emulating(text)).url
+    kept = capture(url, "--keep-identifiers")
+    assert all(secret in data for data in (kept.inquiry, *(kept.vpd[code] for code in pages))) and "QZXW" in repr(
+        kept.mode
+    )
+    anonymous = capture(url)
+    assert "QZXW" not in repr(anonymous) + Path("captured.toml").read_text()
+    assert anonymous.vpd[0x83].hex().startswith("010300106001405") and anonymous.vpd[0x83][:20] in anonymous.vpd[0x88]
+    assert "VPD page C0h, mode page 20h/00h" in Path("captured.toml").read_text()
+
+
+def test_hex_files_of_sg3_utils_give_the_captured_profile() -> None:
+    emulating("".join(f'{file.stem}_file = "{file}"\n' for file in (ROOT / "tests/golden/sg3_utils").iterdir()))
+    assert anonymize(load_device_profile("disk.toml", "")) == replace(
+        load_device_profile("tgt", ""), login=LoginConfig()
+    )
+
+
+@pytest.mark.parametrize("name", SHIPPED)
+def test_volumes_share_a_wwid_only_if_identifiers_are_kept(iscsi_array_factory: ArrayFactory, name: str) -> None:
+    kept = emulating(SHIPPED[name].read_text().replace("= false", "= true"))
+    array = iscsi_array_factory([f"8M,emulate={name}"] * 2 + [kept] * 2)
+
+    def read_wwids() -> list[bytes]:
+        pages = (decode_designators(read_vpd(array.device(lun), 0x83)) for lun in range(4))
+        return [next(each.value for each in page if each.designator_type == 3) for page in pages]
+
+    wwids = read_wwids()
+    assert len(set(wwids)) == 3 and wwids[2] == wwids[3]
+    array.restart()
+    assert read_wwids() == wwids
+
+
+@pytest.mark.parametrize("store", ["file=disk.img", "memory"], ids=["fast path", "general path"])
+@pytest.mark.parametrize("setting", ["", ",emulate=tgt", ",emulate=lio"])
+def test_max_transfer_is_reported_and_enforced(iscsi_array_factory: ArrayFactory, setting: str, store: str) -> None:
+    disk = iscsi_array_factory(f"8M,max-transfer=4K,{store}{setting}", record=False).device()
+    limits = BlockLimits.decode(read_vpd(disk, 0xB0)[4:])
+    assert limits.optimal_transfer_length <= limits.maximum_transfer_length == 8
+    for blocks, sense in ((8, None), (9, INVALID_FIELD)):
+        assert disk.send(f"28 00 00000000 00 {blocks:04x} 00", read=blocks * 512).sense == sense
+        assert disk.send(f"2a 00 00000000 00 {blocks:04x} 00", write=bytes(blocks * 512)).sense == sense
+
+
+def test_limits_of_the_page_are_enforced(iscsi_array_factory: ArrayFactory) -> None:
+    limits = BlockLimits(1, 2, 1, 2, 0, 0, 2, 1, maximum_write_same_length=2)
+    disk = iscsi_array_factory(emulating(f"vpd = '{vpd_page(0xB0, limits.encode()).hex()}'")).device()
+    for blocks in (2, 3):
+        replies = (
+            disk.send(f"28 00 00000000 00 {blocks:04x} 00", read=blocks * 512),
+            disk.send(f"41 00 00000000 00 {blocks:04x} 00", write=bytes(512)),
+            disk.send(f"89 00 0000000000000000 {blocks:08x} 0000", write=bytes(blocks * 1024)),
+            disk.send("42 00 00000000 00 0018 00", write=unmap_parameter_list([(0, blocks)])),
+        )
+        assert [each.is_good for each in replies] == [blocks == 2] * 4
+    assert disk.send("42 00 00000000 00 0028 00", write=unmap_parameter_list([(0, 1), (4, 1)])).sense == "5/26/00"
+
+
+def test_missing_commands_and_pages_are_rejected(iscsi_array_factory: ArrayFactory) -> None:
+    disk = iscsi_array_factory(tgt_without("READ 16") + ",file=disk.img", record=False).device()
+    assert disk.send("2a 00 00000000 00 0001 00", write=bytes(512)).is_good
+    assert disk.send("88 00 0000000000000000 00000001 0000", read=512).sense == INVALID_OPCODE
+    for cdb in ("a3 0a 00000000 00000040 0000", "12 01 86 0040 00", "1a 00 01 00 40 00"):
+        assert disk.send(cdb, read=64).sense == INVALID_FIELD
+
+
+def test_extended_copy_works_beyond_max_transfer(iscsi_array_factory: ArrayFactory) -> None:
+    disk = iscsi_array_factory("8M,emulate=lio,max-transfer=4K").device()
+    assert disk.send("0a 00003f 01 00", write=b"x" * 512).is_good
+    unit = Cscd(decode_designators(read_vpd(disk, 0x83))[0], 512)
+    request = encode_copy_request(CopyRequest([unit], [Segment(0, 0, 64, 0, 64)], 1, ListIdUsage.HOLD))
+    assert disk.send(f"83 00 0000000000000000 {len(request):08x} 0000", write=request).is_good
+    assert disk.send("08 00007f 01 00", read=512).data == b"x" * 512
+
+
+@pytest.mark.parametrize(("name", "has_cache"), [("tgt", True), ("lio", False)])
+def test_write_cache_follows_the_mode_pages(iscsi_array_factory: ArrayFactory, name: str, has_cache: bool) -> None:
+    array = iscsi_array_factory(f"8M,emulate={name}")
+    assert array.device().send("0a 000000 01 00", write=b"x" * 512).is_good
+    array.power_cut()
+    array.restart()
+    disk = array.device()
+    assert disk.send("08 000000 01 00", read=512).data == (b"\0" if has_cache else b"x") * 512
+    page = bytearray(disk.send("1a 08 08 00 40 00", read=64).data[4:])
+    page[2] ^= 0x04  # WCE, which is changeable only in tgt
+    assert disk.send("15 10 0000 18 00", write=bytes(4) + page).is_good is has_cache
+
+
+def test_settings_override_the_profile(iscsi_array_factory: ArrayFactory, capture) -> None:
+    profile = capture(iscsi_array_factory("8M,emulate=tgt,vendor=ACME", login={"MaxBurstLength": 4096}).url)
+    assert profile.inquiry[8:28] == b"ACME    VIRTUAL-DISK"
+    assert (profile.login.max_burst_length, profile.login.initial_r2t) == (4096, "Yes")
+
+
+def test_added_volume_emulates_and_its_missing_command_can_get_a_reply(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory("8M,emulate=lio")
+    array.add_volume("8M,emulate=tgt")
+    disk, log_sense = array.device(1), "4d 00 40 00 000000 0040 00"
+    assert disk.send(log_sense, read=64).sense == INVALID_OPCODE
+    array.reply(on="LOG SENSE", data=bytes.fromhex("00 00 0001 00"))
+    assert disk.send(log_sense, read=64).is_good
+
+
+def test_missing_features_are_named_in_a_warning(iscsi_array_factory: ArrayFactory, caplog) -> None:
+    iscsi_array_factory(["8M,emulate=tgt", "8M,emulate=lio"])
+    (warning,) = (each for each in caplog.messages if "lacks" in each)
+    assert warning.endswith(
+        "lio promises features that pairvol lacks: TASK ABORTED status (TAS), commands 7Fh/0Dh A3h/05h"
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "setting", "message"),
+    [
+        ("", "", "is empty; write it with pairvol capture"),
+        ("00 80 00 00", "", "not TOML.*vpd_file"),
+        ("vdp = '00'", "", "vdp is not a known key"),
+        ("vpd = 3", "", "vpd = 3 must be text"),
+        ("vpd = '00 8x'", "", "vpd: '00 8x' is not hexadecimal; write"),
+        ("vpd = '00 80 00 04 31'", "", "vpd: the page .* has 5 of its 8 bytes; give the output of sg_vpd"),
+        ("vpd_file = 'none.hex'", "", "vpd_file: .*none.hex: No such file"),
+        ("inquiry = '00'", "", "inquiry: 1 bytes are fewer than 36"),
+        ("capacity = '0000ffff 00000208'", "", "capacity: pairvol lacks blocks of 520 bytes"),
+        ("mode = '03 00 00 00'", "", r"mode: .* not the MODE SENSE\(10\) header"),
+        ("commands = '00'", "", "commands: it is not a list"),
+        ("login = {MaxBurstLength = 1}", "", "login.MaxBurstLength = 1 must be 512 to"),
+        ("capacity = '0000ffff 00001000'", ",block=512", "block is 512, but device profile .* has 4096; omit"),
+        ("capacity = '0000ffff 00001000'", ",thin", "provisioning is thin, but .* has full"),
+        ("capacity = '0000ffff 00001000'", ",max-transfer=1K", "max-transfer: .*; give a multiple of 4096"),
+    ],
+)
+def test_invalid_profile_is_rejected_with_its_field(text: str, setting: str, message: str) -> None:
+    with pytest.raises(UserError, match=message):
+        load_configuration(["--volume", emulating(text) + setting])
+
+
+def test_profile_is_relative_to_the_configuration_and_cannot_be_reloaded() -> None:
+    Path("etc").mkdir()
+    Path("etc/array.toml").write_text('array = {}\nvolumes = [{name = "v", size = "1M", emulate = "disk.toml"}]')
+    configs = []
+    for name in ("lio", "scsi_debug"):
+        Path("etc/disk.toml").write_text(SHIPPED[name].read_text())
+        configs.append(load_configuration(["--config", "etc/array.toml"])[0])
+    with pytest.raises(UserError, match=r"disk\.toml of volume v cannot change while the array runs"):
+        volume_changes(*configs)
+
+
+@pytest.mark.parametrize("setting", ['emulate = "tgt"', 'max_transfer = "64K"'])
+def test_paired_volume_rejects_the_setting(setting: str) -> None:
+    Path("array.toml").write_text(
+        f'array = {{}}\nvolumes = [{{name = "v", size = "1M", {setting}}}]\npairs = [{{name = "p", volume = "v"}}]'
+    )
+    with pytest.raises(UserError, match=r"'v' (has a device profile|sets max_transfer)"):
+        load_configuration(["--config", "array.toml"])
+
+
+@pytest.mark.slow
+async def test_emulating_volume_is_managed_but_cannot_be_paired_later(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        emulating("capacity = '0000ffff 00001000'")
+        for name, profile in (("v", "tgt"), ("v", "tgt"), ("w", f"{tmp_path}/disk.toml")):
+            added = await sites.berlin.cli("volume", "add", name, "1M", f"--emulate={profile}", "--max-transfer=64K")
+            assert added.status == 0, added.error
+        assert "block = 4096" in (await sites.berlin.cli("config", "show")).output
+        assert re.search(r"\nv .*local", (await sites.berlin.cli("status")).output)
+        with pytest.raises(UserError, match="cannot be replicated: it has a device profile"):
+            await sites.berlin.manage("volume set", name="v", mode="active/passive")
