@@ -1,6 +1,6 @@
 """The operations of ``pairvol pair`` and ``pairvol cci``: list, change and take over an array's pairs. [C]"""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -278,11 +278,13 @@ async def take_over(
     force: bool = False,
     incomplete: bool = False,
     owner: ITNexus | None = None,
+    wait_for_restore: Callable[[], Awaitable[object]] | None = None,
 ) -> dict[str, int]:
     """Make the local replicas the P-VOLs, and return the exit status of each pair by name.
 
     A takeover is planned for every pair before any pair is changed. If one pair cannot be taken over, no pair is
-    changed, and the result contains only that pair.
+    changed, and the result contains only that pair. A forced takeover needs ``wait_for_restore``, because the array
+    refuses further steps while it restores a resync image.
     """
     plans: list[tuple[PairUnit, TakeoverPlan]] = []
     for unit in units:
@@ -292,7 +294,16 @@ async def take_over(
             return {unit.status.pair_name: report.fail(unit.status.pair_name, error.exit_code, str(error))}
     group = _common_group_name(units)
     if group:
-        return await _take_over_group(executor, group, plans, timeout, report, incomplete=incomplete, owner=owner)
+        return await _take_over_group(
+            executor,
+            group,
+            plans,
+            timeout,
+            report,
+            incomplete=incomplete,
+            owner=owner,
+            wait_for_restore=wait_for_restore,
+        )
     results: dict[str, int] = {}
     for unit, plan in plans:
         exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=owner)
@@ -343,6 +354,7 @@ async def _take_over_group(
     *,
     incomplete: bool,
     owner: ITNexus | None,
+    wait_for_restore: Callable[[], Awaitable[object]] | None,
 ) -> dict[str, int]:
     """Take over all pairs of a consistency group atomically, with a single command.
 
@@ -366,6 +378,8 @@ async def _take_over_group(
     for unit, plan in pending:
         status = unit.status
         if status.is_stretched and (await report_pair_status(executor, unit.lun, timeout)).epoch == status.epoch:
+            if wait_for_restore is not None:
+                await wait_for_restore()
             exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=None)
             results[status.pair_name] = exit_code or plan.result
         elif forced:

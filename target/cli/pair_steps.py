@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from datetime import datetime
+from functools import partial
 
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.transport import IscsiSession
@@ -110,8 +111,16 @@ async def take_over_and_restore(
 ) -> dict[str, int]:
     """Make this site the primary, wait for any restore that this starts, and return CCI's result for each pair."""
     timeout, owner = args.timeout_seconds, parse_owner(args.owner)
+    wait = partial(_wait_while_restoring, session, units, timeout, report)
     results = await take_over(
-        session, units, timeout, report, force=args.force, incomplete=args.incomplete, owner=owner
+        session,
+        units,
+        timeout,
+        report,
+        force=args.force,
+        incomplete=args.incomplete,
+        owner=owner,
+        wait_for_restore=wait,
     )
     if args.incomplete or max(results.values()) > TakeoverResult.PVOL_PSUE:
         return results
@@ -130,20 +139,7 @@ async def wait_for_restore(
     if not images:
         return OK
     selected = {unit.status.pair_name for unit in before}
-    groups, shown = {unit.status.group_name for unit in before}, ""
-    while True:
-        pairs = [
-            unit.status for unit in await find_pairs(executor, timeout, groups) if unit.status.group_name in groups
-        ]
-        running = [each.image for each in pairs if each.image and each.image.state is ImageState.RESTORING]
-        if not running:
-            break
-        done, total = sum(each.restored_bytes for each in running), sum(each.restore_bytes for each in running)
-        line = f"restoring the resync image: {100 * done // total} %" if total else "checking the resync image"
-        if line != shown:
-            report.note(list_names(sorted(selected)), line)
-            shown = line
-        await asyncio.sleep(POLL_SECONDS)
+    pairs = await _wait_while_restoring(executor, before, timeout, report)
     if failed := list(filter(_has_failed, pairs)):
         problem = failed[0].image.problem if failed[0].image else ""
         names = list_names([each.pair_name for each in failed])
@@ -157,6 +153,26 @@ async def wait_for_restore(
         " (see recovery.md#site-loss-during-a-resync)",
     )
     return OK
+
+
+async def _wait_while_restoring(
+    executor: CommandExecutor, units: Sequence[PairUnit], timeout: float, report: Reporter
+) -> list[PairStatus]:
+    """Show the progress while the groups of ``units`` restore a resync image. Return the status of their pairs."""
+    groups, shown = {unit.status.group_name for unit in units}, ""
+    while True:
+        pairs = [
+            unit.status for unit in await find_pairs(executor, timeout, groups) if unit.status.group_name in groups
+        ]
+        running = [each.image for each in pairs if each.image and each.image.state is ImageState.RESTORING]
+        if not running:
+            return pairs
+        done, total = sum(each.restored_bytes for each in running), sum(each.restore_bytes for each in running)
+        line = f"restoring the resync image: {100 * done // total} %" if total else "checking the resync image"
+        if line != shown:
+            report.note(list_names(sorted(unit.status.pair_name for unit in units)), line)
+            shown = line
+        await asyncio.sleep(POLL_SECONDS)
 
 
 def _has_failed(status: PairStatus) -> bool:

@@ -130,11 +130,17 @@ async def test_pair_that_a_group_takeover_has_left_is_taken_over_alone(
     s_vol = replace(unit(0, connected=False).status, role=PairRole.S_VOL, is_stretched=True)
     units = [PairUnit(lun, replace(s_vol, pair_name=name)) for lun, name in enumerate(("db", "joining"))]
     array = FakeArray(refusals, statuses={0: replace(s_vol, role=PairRole.P_VOL, epoch=9), 1: s_vol})
-    assert await take_over(array, units, 5.0, Reporter("takeover", lambda line: None), force=True) == {
+    report, sent_before_wait = Reporter("takeover", lambda line: None), list[int]()
+
+    async def wait_for_restore() -> None:
+        sent_before_wait.append(len(array.commands))
+
+    assert await take_over(array, units, 5.0, report, force=True, wait_for_restore=wait_for_restore) == {
         "db": 2,
         "joining": exit_status,
     }
     assert array.commands == [(0, True), (1, False)]
+    assert sent_before_wait == [1]
 
 
 def test_read_only_rule_is_explained_in_words() -> None:
