@@ -16,6 +16,8 @@ from storage_model.standards.scsi_task import TaskFunction
 from storage_model.standards.serial_number import serial_add, serial_le, serial_lt
 from storage_model.volume import Buffer
 
+_TARGET_RESETS = TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET  # their LUN is reserved (§11.5.3)
+
 
 class PduSender:
     """An encoder and queue of outgoing PDUs.
@@ -78,7 +80,7 @@ class PduSender:
         self.send(task.command_pdu(self._cmd_sn, self.exp_stat_sn, immediate, final=unsolicited == immediate))
         self._cmd_sn = serial_add(self._cmd_sn, 1)
         if unsolicited > immediate:
-            self.send_data_out(task, RESERVED_TAG, task.lun, immediate, unsolicited)
+            self.send_data_out(task, RESERVED_TAG, NO_LUN, immediate, unsolicited)  # LUN is reserved (§11.7.4)
 
     def send_data_out(self, task: ScsiTask, ttt: int, lun: bytes, start: int, end: int) -> None:
         """Queue one sequence of Data-Out PDUs for bytes ``start`` to ``end`` of the task's data."""
@@ -94,7 +96,7 @@ class PduSender:
         self.send(
             TaskManagementRequestPdu(
                 function=function,
-                lun=lun,
+                lun=NO_LUN if function in _TARGET_RESETS else lun,
                 itt=itt,
                 referenced_task_tag=referenced_task_tag,
                 cmd_sn=self._cmd_sn,
