@@ -17,11 +17,13 @@ from pyscsi.pyscsi.scsi_sense import SCSICheckCondition
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import MAX_UNIT_ATTENTIONS
+from initiator_shim.initiator.login import Encoder
 from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
 from storage_model.errors import UserError
 from storage_model.process.loop_thread import LoopThread
+from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_sense import FIXED_CURRENT, FIXED_LENGTH, SenseData, decode_sense, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 
@@ -63,6 +65,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         timeout: float = 30.0,
         chap: ChapCredentials | None = None,
         digests: bool = False,
+        encode: Encoder = encode_pdu,
     ) -> None:
         unit = parse_unit_url(device, "device")
         if unit.target_name is None or unit.lun is None:
@@ -71,6 +74,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
         self._opcodes = scsi_enum_command.spc
         self._devicetype: int | None = None
         self._lun = unit.lun
+        self._encode = encode
         self._timeout, self._requires_digests = timeout, digests
         self._address, self._target_name, self._chap = unit.address, unit.target_name, chap
         self._loop: LoopThread | None = None
@@ -94,6 +98,7 @@ class PyscsiDevice(metaclass=SCSIDeviceCommandExceptionMeta):
                     self._timeout,
                     digests=self._requires_digests,
                     chap=self._chap,
+                    encode=self._encode,
                 )
             )
             self._clear_unit_attentions()

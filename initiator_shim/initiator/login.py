@@ -4,7 +4,9 @@ Security negotiation offers ``AuthMethod``; if the target selects CHAP, that tak
 negotiation then offers all remaining keys in one request.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TypeAlias
 
 from initiator_shim.initiator.chap import ChapCredentials, InitiatorChap, RandomBytes
 from initiator_shim.initiator.session_errors import LoginRedirected, LoginRefused, TargetNotTrusted
@@ -12,7 +14,8 @@ from storage_model.errors import RemoteProtocolError
 from storage_model.formats import FrozenStruct
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_codes import LoginStatus, RejectReason, Stage
-from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu
+from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, Pdu
+from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import (
     KEYS,
     NO,
@@ -26,6 +29,10 @@ from storage_model.standards.iscsi_text import (
     parse_in_range,
     parse_text,
 )
+from storage_model.volume import Buffer
+
+Encoder: TypeAlias = Callable[[Pdu, bool, bool], list[Buffer]]
+"""The type of ``encode_pdu``. The pytest fixtures substitute one that makes deliberate mistakes."""
 
 _MAX_EXCHANGES = 32  # guards against a target that never completes the login
 _MAX_TEXT_BYTES = 65536
@@ -50,6 +57,7 @@ class SessionParameters(FrozenStruct, frozen=True):
     initial_r2t: bool = False
     immediate_data: bool = True
     chap: ChapCredentials | None = None
+    encode: Encoder = encode_pdu
 
     @property
     def auth_method(self) -> str:

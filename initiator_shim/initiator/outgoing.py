@@ -1,6 +1,6 @@
 """The send side of an initiator session: CmdSN and ExpStatSN, digests, and Data-Out sequences."""
 
-from initiator_shim.initiator.login import NegotiatedParameters
+from initiator_shim.initiator.login import Encoder, NegotiatedParameters
 from initiator_shim.initiator.task import ScsiTask
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import NO_LUN, RESERVED_TAG, RejectReason
@@ -8,10 +8,10 @@ from storage_model.standards.iscsi_pdu import (
     DataOutPdu,
     LogoutRequestPdu,
     NopOutPdu,
+    Pdu,
     TaskManagementRequestPdu,
     TextRequestPdu,
 )
-from storage_model.standards.iscsi_stream import EncodablePdu, encode_pdu
 from storage_model.standards.scsi_task import TaskFunction
 from storage_model.standards.serial_number import serial_add, serial_le, serial_lt
 from storage_model.volume import Buffer
@@ -25,9 +25,10 @@ class PduSender:
     Digests are off and the command window is closed until :meth:`begin_full_feature_phase`.
     """
 
-    def __init__(self, negotiated: NegotiatedParameters) -> None:
+    def __init__(self, negotiated: NegotiatedParameters, encode: Encoder) -> None:
         self.exp_stat_sn = 0
         self._negotiated = negotiated
+        self._encode = encode
         self._cmd_sn = 1
         self._max_cmd_sn = 0
         self._header_digest = False
@@ -65,8 +66,8 @@ class PduSender:
         buffers, self._buffers = self._buffers, []
         return buffers
 
-    def send(self, pdu: EncodablePdu) -> None:
-        self._buffers += encode_pdu(pdu, self._header_digest, self._data_digest)
+    def send(self, pdu: Pdu) -> None:
+        self._buffers += self._encode(pdu, self._header_digest, self._data_digest)
 
     def send_command(self, task: ScsiTask) -> None:
         """Queue a command and its unsolicited data: immediate data, then Data-Out up to FirstBurstLength (§4.2.5.2)."""

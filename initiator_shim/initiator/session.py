@@ -109,7 +109,7 @@ class InitiatorSession:
         self._login_deadline = login_deadline
         self.negotiated = self._login.result
         self._reader = PduReader(PduStream(parameters.max_recv_data_segment_length), lambda: self._login is not None)
-        self._sender = PduSender(self.negotiated)
+        self._sender = PduSender(self.negotiated, parameters.encode)
         self._events: list[Event] = []
         self._next_itt = 1
         self._queued: deque[ScsiTask] = deque()

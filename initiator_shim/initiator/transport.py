@@ -8,7 +8,7 @@ import os
 from typing import Any
 
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.login import NegotiatedParameters, SessionParameters
+from initiator_shim.initiator.login import Encoder, NegotiatedParameters, SessionParameters
 from initiator_shim.initiator.session import InitiatorSession
 from initiator_shim.initiator.session_errors import (
     ConnectionFailed,
@@ -22,6 +22,7 @@ from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.options.address import ISCSI_PORT, Address, split_address
 from storage_model.process.locations import short_socket_path
 from storage_model.standards.iscsi_codes import RESERVED_TAG
+from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import Buffer
 
@@ -57,6 +58,7 @@ class IscsiSession:
         keepalive: float | None = None,
         digests: bool = False,
         chap: ChapCredentials | None = None,
+        encode: Encoder = encode_pdu,
     ) -> "IscsiSession":
         """Connect and log in, both within ``timeout`` seconds.
 
@@ -68,7 +70,7 @@ class IscsiSession:
             target_name = await _discover_single_target(host, port, initiator_name, timeout, chap)
         digest = "CRC32C" if digests else "None,CRC32C"
         parameters = SessionParameters(
-            initiator_name, isid, target_name, header_digest=digest, data_digest=digest, chap=chap
+            initiator_name, isid, target_name, header_digest=digest, data_digest=digest, chap=chap, encode=encode
         )
         return await cls.open(host, port, parameters, timeout, keepalive)
 
