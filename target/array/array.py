@@ -20,6 +20,7 @@ from target.array.report import build_array_report
 from target.array.snapshots.restore import Restores
 from target.array.storage import Storage
 from target.array.volumes import ServedVolumes
+from target.checks.results import CheckResults
 from target.configuration.array_identity import default_iqn
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, load_configured_witness, load_secrets
@@ -75,6 +76,7 @@ class Array:
         secrets: Secrets,
         witness: WitnessClient | None = None,
         faults: FaultInjector | None = None,
+        checks: CheckResults | None = None,
     ) -> None:
         serial = storage.metadata.serial
         config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
@@ -110,7 +112,13 @@ class Array:
         access.rules, access.discovery = secrets.access_rules, secrets.discovery_rule
         target = TargetDescription(config.iqn, login=config.login)
         self.portal: IscsiPortal = IscsiPortal(
-            target, self.server, access=access, trace=config.trace, faults=self.server.faults
+            target,
+            self.server,
+            access=access,
+            trace=config.trace,
+            faults=self.server.faults,
+            checks=checks,
+            find_disk=visible_units.get,
         )
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
@@ -120,12 +128,14 @@ class Array:
         self._has_crashed = False
 
     @classmethod
-    def open(cls, config: ArrayConfig, faults: FaultInjector | None = None) -> Array:
+    def open(
+        cls, config: ArrayConfig, faults: FaultInjector | None = None, checks: CheckResults | None = None
+    ) -> Array:
         """Return an array on the state directory and the files of ``config``. Raises UserError."""
         secrets, witness = load_secrets(config), load_configured_witness(config)  # before any file is created
         storage = Storage.open(config)
         try:
-            return cls(config, storage, secrets, witness, faults)
+            return cls(config, storage, secrets, witness, faults, checks)
         except BaseException:
             storage.close()
             raise

@@ -183,7 +183,7 @@ async def running_array(
         import_deferred_modules()
     log_accept_failures(log)
     testbed = Testbed(records=control is not None)
-    running = RunningArray(array := Array.open(config, testbed.faults), testbed, "")
+    running = RunningArray(array := Array.open(config, testbed.faults, testbed.checks), testbed, "")
     testbed.attach(array, partial(build_configuration, options), partial(_read_file, options))
     reloader = testbed.reloader
     management = ManagementService(array, reloader)

@@ -16,8 +16,10 @@ from storage_model.process.loop_thread import LoopThread
 from storage_model.volume import Buffer
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
+from target.checks.results import SessionRecord, Violation
+from target.checks.rules import parse_rule
 from target.configuration.config import ArrayConfig
-from target.embedded.device import Device
+from target.embedded.device import Device, Rewrite
 from target.embedded.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
@@ -52,7 +54,7 @@ class IscsiArray:
         """The URL of each volume at the first port, as ``iscsi://HOST:PORT/TARGET/LUN`` for libiscsi and QEMU."""
 
     async def _start(self, config: ArrayConfig) -> None:
-        self.array = Array.open(self._testbed.amend(config), self._testbed.faults)
+        self.array = Array.open(self._testbed.amend(config), self._testbed.faults, self._testbed.checks)
         """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
         self._testbed.attach(self.array, lambda *_: config)
         await self.array.start()
@@ -132,6 +134,7 @@ class IscsiArray:
         digests: bool = False,
         clear_unit_attention: bool = True,
         timeout: float = 30.0,
+        rewrite: Rewrite = lambda pdu: pdu,
     ) -> Device:
         """Log in with a new session, and return a device that is closed together with the array.
 
@@ -139,13 +142,15 @@ class IscsiArray:
         default the first. ``chap`` replaces the credentials that the array was started with. ``digests`` requires
         header and data digests. With ``clear_unit_attention=False``, the first command gets the power-on unit
         attention. ``timeout`` is in seconds, for the login and for each command. Raises SessionError.
+
+        ``rewrite`` gets each outgoing PDU, and returns its replacement: a PDU, a list of PDUs, or the bytes to send.
         """
         target_port = self.ports[0] if port is None else self.port(port)
         name = host if host.startswith(("iqn.", "eui.", "naa.")) else _HOST_PREFIX + host
         credentials = self._chap if chap is None else make_credentials(chap)
         url = f"iscsi://{target_port.address}/{self.iqn}/{lun}"
         clear = partial(self._clear_unit_attentions, name) if clear_unit_attention else None
-        return self._exit_stack.enter_context(Device(url, name, timeout, credentials, digests, clear))
+        return self._exit_stack.enter_context(Device(url, name, timeout, credentials, digests, clear, rewrite))
 
     def _clear_unit_attentions(self, initiator_name: str, isid: bytes) -> None:
         self.thread.call(partial(self._testbed.clear_unit_attentions, initiator_name, isid))
@@ -206,6 +211,20 @@ class IscsiArray:
     def clear_commands(self) -> None:
         """Empty :attr:`commands` and :attr:`requests`."""
         self.thread.call(lambda: self._testbed.history.records.clear())
+
+    @property
+    def violations(self) -> list[Violation]:
+        """The rules that initiators have broken, of both levels, oldest first. Repeats are counted, not listed."""
+        return self.thread.call(self._testbed.check_results.list_violations)
+
+    def tolerate(self, *rules: str) -> None:
+        """Omit past and future violations of the named rules, such as ``"unused-field"``, from :attr:`violations`."""
+        self.thread.call(partial(self._testbed.check_results.tolerated.update, [parse_rule(each) for each in rules]))
+
+    @property
+    def sessions(self) -> list[SessionRecord]:
+        """The last 1,000 sessions in order of login, including discovery sessions and those that have ended."""
+        return self.thread.call(lambda: list(self._testbed.check_results.sessions))
 
     def unit_attention(self, code: str, *, lun: int | None = None, host: str | None = None) -> None:
         """Queue a unit attention such as ``"2A/09"`` for the sessions that are logged in, by default for all."""

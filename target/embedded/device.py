@@ -3,14 +3,20 @@
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
+from typing import TypeAlias
 
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.pyscsi_device import PyscsiDevice
 from storage_model.errors import UserError
+from storage_model.standards.iscsi_pdu import Pdu
+from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_cdb import cdb_length
 from storage_model.standards.scsi_sense import Sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from storage_model.volume import Buffer
+
+Rewrite: TypeAlias = Callable[[Pdu], Pdu | list[Pdu] | bytes]
 
 _MAX_CDB_BYTES = 16
 _MAX_TRANSFER_BYTES = 0xFFFFFFFF
@@ -46,10 +52,19 @@ class Device(PyscsiDevice):
         chap: ChapCredentials | None,
         digests: bool,
         clear: Callable[[bytes], None] | None,
+        rewrite: Rewrite = lambda pdu: pdu,
     ) -> None:
         self._clear = clear
         # pyscsi's metaclass builds each class several times, which rules out super().
-        PyscsiDevice.__init__(self, url, initiator_name, timeout=timeout, chap=chap, digests=digests)
+        PyscsiDevice.__init__(
+            self,
+            url,
+            initiator_name,
+            timeout=timeout,
+            chap=chap,
+            digests=digests,
+            encode=partial(_encode_rewritten, rewrite),
+        )
 
     def send(self, cdb: str | Buffer, *, read: int = 0, write: Buffer = b"", timeout: float | None = None) -> Reply:
         """Send a CDB, given in hexadecimal or as bytes, and return the reply whatever its status.
@@ -98,6 +113,16 @@ class Device(PyscsiDevice):
 
 # The metaclass has created new exception classes, which handlers for those of the base class would miss.
 Device.CheckCondition, Device.ReservationConflict = PyscsiDevice.CheckCondition, PyscsiDevice.ReservationConflict
+
+
+def _encode_rewritten(rewrite: Rewrite, pdu: Pdu, header_digest: bool, data_digest: bool) -> list[Buffer]:
+    result = rewrite(pdu)
+    if isinstance(result, bytes):
+        return [result]
+    pdus = result if isinstance(result, list) else [result]
+    if not all(isinstance(each, Pdu) for each in pdus):
+        raise UserError(f"rewrite returned {result!r}", fix="return a PDU, a list of PDUs, or bytes")
+    return [part for each in pdus for part in encode_pdu(each, header_digest, data_digest)]
 
 
 def _parse_cdb(cdb: str | Buffer) -> bytes:

@@ -31,6 +31,8 @@ from target.runtime.memory_tuning import MallocTrimmer
 from target.scsi.unit.lun_mask import LunMask, Role
 
 if TYPE_CHECKING:
+    from target.checks.results import CheckResults
+    from target.checks.scsi import FindDisk
     from target.iscsi.tracing import Trace
 
 
@@ -97,6 +99,7 @@ class IscsiPortal:
 
     ``await start("127.0.0.1:0")`` listens and returns the bound ``host:port``; call it again for further addresses.
     ``await stop()`` ends all sessions. ``trace`` lists the trace destinations for ``tracing.Trace``.
+    With ``checks``, initiators are checked, also against the limits of the LU that ``find_disk`` returns for a LUN.
     """
 
     def __init__(
@@ -107,9 +110,12 @@ class IscsiPortal:
         access: AccessControl | None = None,
         trace: Sequence[str] = (),
         faults: FaultInjector | None = None,
+        checks: "CheckResults | None" = None,
+        find_disk: "FindDisk" = lambda lun: None,
     ) -> None:
         self.faults = faults or FaultInjector()
-        self._trace = _open_trace(trace) if trace or self.faults.history is not None else None
+        is_traced = trace or checks is not None or self.faults.history is not None
+        self._trace = _open_trace(trace, checks, find_disk) if is_traced else None
         self.down_groups: set[int] = set()
         """The tags of the portal groups that reset every new connection, to simulate an outage."""
         self.target = target
@@ -371,10 +377,10 @@ class IscsiPortal:
             connection.end(reason)
 
 
-def _open_trace(destinations: Sequence[str]) -> "Trace":
+def _open_trace(destinations: Sequence[str], checks: "CheckResults | None", find_disk: "FindDisk") -> "Trace":
     from target.iscsi.tracing import Trace  # imported lazily because tracing is rarely enabled
 
-    return Trace(destinations)
+    return Trace(destinations, checks, find_disk)
 
 
 def _to_connection_limits(limits: Limits) -> PortalLimits:

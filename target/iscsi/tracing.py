@@ -1,12 +1,13 @@
 """Connection tracing: a log line and a history record per SCSI command, and a pcapng capture of all traffic. [IO]
 
+The same tap feeds the initiator checks.
 The log and the history disable the fast path so that no command is missed. Untraced connections run none of this code.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import BinaryIO
 
@@ -14,6 +15,10 @@ from storage_model.errors import UserError, fix_for_file
 from storage_model.options.address import ISCSI_PORT
 from storage_model.standards.pcapng import TcpConversation, file_header, packet_block
 from storage_model.standards.scsi_cdb import cdb_length
+from storage_model.volume import FileRange
+from target.checks.observer import ConnectionObserver
+from target.checks.results import CheckResults
+from target.checks.scsi import FindDisk
 from target.faults.history import RequestHistory, RequestRecord
 from target.iscsi.connection import Connection
 from target.iscsi.transport import PortalConnection, PortalConnectionOwner
@@ -31,10 +36,11 @@ _UNKEPT_HISTORY = RequestHistory(time.time, limit=0)
 
 
 class Trace:
-    """The destinations of a trace: the log, capture files, or both."""
+    """The destinations of a trace: the log, capture files, and the initiator checks."""
 
-    def __init__(self, destinations: Iterable[str]) -> None:
+    def __init__(self, destinations: Iterable[str], checks: CheckResults | None, find_disk: FindDisk) -> None:
         """Create the capture files. Raises UserError if one cannot be written."""
+        self.checks, self.find_disk = checks, find_disk
         self.logs_commands = TRACE_CDB in destinations
         self.files = [_new_capture(Path(destination)) for destination in destinations if destination != TRACE_CDB]
 
@@ -71,6 +77,7 @@ class TracedConnection(PortalConnection):
         self._trace = trace
         self._tcp_stream: TcpConversation | None = None
         self._last_buffer = memoryview(b"")
+        self._observer = ConnectionObserver(trace.checks, trace.find_disk, portal_group_tag) if trace.checks else None
         self._traces_commands = trace.logs_commands or portal.faults.history is not None
         if self._traces_commands:
             self._begin = self._begin_traced
@@ -87,12 +94,12 @@ class TracedConnection(PortalConnection):
         return self._last_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._capture(self._last_buffer[:nbytes])
+        self._tap_received(self._last_buffer[:nbytes])
         super().buffer_updated(nbytes)
 
     def _receive_into(self, buffer: memoryview) -> int:
         nbytes = super()._receive_into(buffer)
-        self._capture(buffer[:nbytes])
+        self._tap_received(buffer[:nbytes])
         return nbytes
 
     def _write(self, buffers: list[Sendable]) -> None:
@@ -104,13 +111,33 @@ class TracedConnection(PortalConnection):
             else:
                 self._capture(data, by_server=True)
                 buffers = [data]
+        if self._observer is not None and not self._transport.is_closing():
+            # The checks ignore read data, so a file range stays unread.
+            sent = b"".join(bytes(len(each)) if isinstance(each, FileRange) else each for each in buffers)
+            self._observe(self._observer.observe_target, sent)
         super()._write(buffers)
+
+    def _tap_received(self, data: memoryview) -> None:
+        self._capture(data)
+        if self._observer is not None and data:
+            self._observe(self._observer.observe_initiator, data)
+
+    def _observe(self, method: Callable[..., None], *data: "bytes | memoryview") -> None:
+        try:
+            method(*data, self._loop.time())
+        except Exception:  # a bug in the checks must not affect the connection
+            log.exception(
+                "%s: internal error in the initiator checks; this connection is no longer checked", self._name
+            )
+            self._observer = None
 
     def _capture(self, data: "bytes | memoryview", *, by_server: bool = False) -> None:
         if self._tcp_stream is not None and data:
             self._trace.write(self._tcp_stream.data(data, by_server=by_server))
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if self._observer is not None:
+            self._observe(self._observer.close)
         super().connection_lost(exc)
         self._begin = self._portal.scsi_target.begin  # breaks a reference cycle
         if self._tcp_stream is not None:

@@ -15,8 +15,10 @@ from initiator_shim.pyscsi_commands import (
 from initiator_shim.pyscsi_device import ReservationConflict, ScsiStatusError
 from storage_model.errors import UserError
 from storage_model.standards.iscsi_codes import LoginStatus
+from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, Pdu, ScsiCommandPdu
 from storage_model.standards.scsi_sense import Sense, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
+from target.checks.results import SessionRecord, Violation
 from target.embedded.array import IscsiArray, Port, Snapshot, VolumeData
 from target.embedded.device import Device, Reply
 from target.embedded.faults import InjectedFault, UnusedFaultWarning
@@ -29,12 +31,15 @@ __all__ = [
     "ArrayFactory",
     "ArrayPair",
     "CommandTimeout",
+    "DataOutPdu",
     "Device",
     "InjectedFault",
     "IscsiArray",
     "Link",
     "LoginRefused",
+    "LoginRequestPdu",
     "LoginStatus",
+    "Pdu",
     "PersistentReserveIn",
     "PersistentReserveOut",
     "Port",
@@ -45,12 +50,14 @@ __all__ = [
     "ReservationConflict",
     "Reserve6",
     "Reserve10",
+    "ScsiCommandPdu",
     "ScsiStatus",
     "ScsiStatusError",
     "Sense",
     "SenseKey",
     "SessionError",
     "SessionLost",
+    "SessionRecord",
     "Site",
     "Snapshot",
     "StretchedPair",
@@ -58,6 +65,7 @@ __all__ = [
     "TaskFunctionResponse",
     "UnusedFaultWarning",
     "UserError",
+    "Violation",
     "VolumeData",
     "Witness",
     "running_witness",

@@ -34,7 +34,7 @@ def start_array(
     - ``chap``: ``(user, secret)``, or ``(user, secret, target user, target secret)`` for mutual CHAP.
     - ``login``: the target's values for login keys, such as ``{"MaxBurstLength": 4096}``.
     - ``iqn``: the name of the target, which by default is unique.
-    - ``record``: False disables ``commands``, ``requests`` and ``power_cut``, and saves up to half of the CPU time.
+    - ``record``: False disables the history, the checks and ``power_cut``, and saves up to half of the CPU time.
     """
     if not isinstance(ports, int) or not 1 <= ports <= MAX_PORTAL_GROUPS:
         raise UserError(f"ports={ports!r} must be a number from 1 to {MAX_PORTAL_GROUPS}")

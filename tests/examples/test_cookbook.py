@@ -4,6 +4,7 @@ The tests use the built-in initiator. To test your own, keep the lines that set 
 to ``array.url`` instead of calling ``device()``. A comment names the public bug report that a test recreates.
 """
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,11 @@ from pairvol.testing import (
     Device,
     IscsiArray,
     LoginRefused,
+    LoginRequestPdu,
     LoginStatus,
+    Pdu,
     Reply,
+    ScsiCommandPdu,
     ScsiStatus,
     SessionError,
     SessionLost,
@@ -271,6 +275,37 @@ def test_new_lun_is_announced(iscsi_array: IscsiArray) -> None:
 
 
 # Two sites
+
+
+def test_initiator_follows_the_standards(iscsi_array: IscsiArray) -> None:
+    with iscsi_array.device() as device:
+        assert write(device).is_good
+    assert iscsi_array.sessions[0].offered["MaxBurstLength"] == "262144"
+    assert iscsi_array.violations == []
+
+
+def test_unsolicited_data_beyond_the_first_burst_is_reported(iscsi_array_factory: ArrayFactory) -> None:
+    # libiscsi #144. With your own initiator, assert that there is no violation.
+    def send_all_data_at_once(pdu: Pdu) -> Pdu:
+        return replace(pdu, data=8 * BLOCK) if isinstance(pdu, ScsiCommandPdu) else pdu
+
+    array = iscsi_array_factory(login={"FirstBurstLength": 1024})
+    array.device(rewrite=send_all_data_at_once).send("2A 00 00000000 00 0008 00", write=8 * BLOCK)
+    (violation,) = array.violations
+    assert violation.rule == "first-burst"
+    assert violation.detail == "unsolicited data has 4096 bytes, but FirstBurstLength is 1024"
+
+
+def test_repeated_login_key_is_reported_although_the_login_succeeds(iscsi_array: IscsiArray) -> None:
+    # libiscsi #196: tgt accepted a repeated key, and FreeBSD's target did not.
+    def repeat_session_type(pdu: Pdu) -> Pdu:
+        if isinstance(pdu, LoginRequestPdu) and pdu.csg == 1:  # the operational stage
+            return replace(pdu, data=b"SessionType=Normal\0" + pdu.data)
+        return pdu
+
+    assert write(iscsi_array.device(rewrite=repeat_session_type)).is_good
+    (violation,) = iscsi_array.violations
+    assert (violation.rule, violation.level, violation.section) == ("key-repeated", "MUST", "RFC 7143 §6.3")
 
 
 def test_second_site_takes_over(stretched_pair: StretchedPair) -> None:

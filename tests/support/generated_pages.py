@@ -26,6 +26,7 @@ from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.site_names import SiteNames
+from target.checks.rules import RFC, Rule
 from target.cli.command import Command
 from target.cli.table import load_commands
 from target.configuration.config import list_sections
@@ -185,6 +186,14 @@ def _configuration_keys(table: type[Table]) -> str:
     return _table(("key", "default", "meaning"), rows)
 
 
+def _initiator_rules() -> str:
+    rows = [
+        (f"`{rule}`", f"{rule.level}, {rule.standard} {rule.section}".replace(f"{RFC} ", ""), rule.summary)
+        for rule in Rule
+    ]
+    return _table(("rule", "level and section", "requirement"), rows)
+
+
 def _benchmark_results(part: str) -> str:
     return PAGE_PARTS[part](Report.load(PUBLISHED))
 
@@ -195,6 +204,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "commands": partial(_commands, is_cci=False),
     "cci-commands": partial(_commands, is_cci=True),
     "metrics": _metrics,
+    "initiator-rules": _initiator_rules,
     "timeouts": _timeouts,
     **{
         f"keys-{name}": partial(_configuration_keys, key.section)

@@ -24,6 +24,7 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.reload import ConfigBuilder, Reloader
 from target.array.served_volume import ServedVolume
+from target.checks.results import CheckResults
 from target.configuration.config import ArrayConfig, assign_default_files
 from target.configuration.schema import Document, check_unique
 from target.configuration.volume_files import load_volume_option
@@ -45,13 +46,14 @@ class Testbed:
     """The faults of an array, and the operations with which a test disturbs it. Errors are raised as UserError.
 
     With ``records``, the array keeps a request history and emulates a write cache from its start. Both disable the fast
-    path. A testbed can outlive its array: :meth:`attach` the next one.
+    path. It also checks its initiators. A testbed can outlive its array: :meth:`attach` the next one.
     """
 
     __test__ = False  # pytest would collect the class by its name
 
     def __init__(self, *, records: bool = False) -> None:
         self.faults = FaultInjector(self, RequestHistory(time.time) if records else None)
+        self.checks = CheckResults() if records else None
         self._down_ports: set[int] = set()
         self._added_volumes: list[VolumeConfig] = []
         self._grown_bytes: dict[str, int] = {}  # by volume name
@@ -62,7 +64,7 @@ class Testbed:
         self._power_return: asyncio.Task[None] | None = None
 
     def attach(self, array: Array, build_config: ConfigBuilder, read_file: Callable[[], Document] = dict) -> None:
-        """Control ``array``, which was constructed with :attr:`faults` and has not started yet.
+        """Control ``array``, which was constructed with :attr:`faults` and :attr:`checks` and has not started yet.
 
         The other arguments are those of its ``reloader``, whose reloads keep the volumes as the test has changed them.
         """
@@ -100,6 +102,12 @@ class Testbed:
         if self.faults.history is None:
             raise UserError("the array does not record its requests", fix="omit record=False")
         return self.faults.history
+
+    @property
+    def check_results(self) -> CheckResults:
+        if self.checks is None:
+            raise UserError("the array does not check its initiators", fix="omit record=False")
+        return self.checks
 
     # The FaultEnvironment protocol documents the following methods.
 

@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
+from dataclasses import asdict
 from functools import partial
 
 from aiohttp import web
@@ -149,6 +150,8 @@ class ArrayResources:
             web.post(_BLOCKS, self._write_blocks),
             web.post(f"{_LUN}/size", self._resize),
             web.post(f"{_PORT}/{{setting:{_PORT_SETTINGS}}}", self._change_port),
+            web.get("/violations", self._list_violations),
+            web.get("/sessions", self._list_sessions),
             web.post("/ping", self._ping),
             web.post("/drop-sessions", self._drop_sessions),
             web.post("/power-cut", self._cut_power),
@@ -186,6 +189,12 @@ class ArrayResources:
 
     async def _list_records(self, kinds: set[RequestKind], request: web.Request) -> web.Response:
         return _reply([_describe_record(each) for each in self._testbed.history.records if each.kind in kinds])
+
+    async def _list_violations(self, request: web.Request) -> web.Response:
+        return _reply([asdict(each) for each in self._testbed.check_results.list_violations()])
+
+    async def _list_sessions(self, request: web.Request) -> web.Response:
+        return _reply([asdict(each) for each in self._testbed.check_results.sessions])
 
     async def _clear_history(self, request: web.Request) -> web.Response:
         self._testbed.history.records.clear()

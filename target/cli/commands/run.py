@@ -5,7 +5,7 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from urllib.parse import urlsplit
@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from storage_model.errors import UserError
 from storage_model.process.service import configure_logging
 from target.array.fault_control.control import Testbed
+from target.checks.rules import MUST, Rule, parse_rule
 from target.cli.array import build_configuration, running_array
 from target.cli.command import LocalCommand
 from target.cli.commands.serve import add_array_arguments
@@ -38,12 +39,14 @@ environment of COMMAND:
 exit status:
   that of COMMAND, or 128 plus the number of the signal that ended it
   2    invalid options, or the array did not start
+  3    with --strict: COMMAND succeeded, but an initiator broke a MUST rule
   126  COMMAND cannot be executed
   127  COMMAND was not found
 """
 _ANY_PORT = "127.0.0.1:0"
 _MARK = "="
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+_VIOLATED = 3
 _NOT_EXECUTABLE, _NOT_FOUND = 126, 127  # the exit statuses of a shell
 
 
@@ -53,6 +56,8 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         "--two-sites", action="store_true", help="serve one active/active volume from two arrays with a witness"
     )
     add_array_arguments(parser)
+    parser.add_argument("--strict", action="store_true", help="print the initiators' violations; fail for a MUST rule")
+    parser.add_argument("--tolerate", action="append", metavar="RULE", help="omit this rule from --strict; repeatable")
     parser.add_argument("--command", dest="words", action="append", help=argparse.SUPPRESS)
     parser.set_defaults(log_level="error", allow_faults=True)
 
@@ -77,6 +82,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 async def _serve_command(options: argparse.Namespace, command: Sequence[str]) -> int:
+    tolerated = _parse_tolerated(options)
     child = _Child()
     handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
     # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
@@ -86,7 +92,8 @@ async def _serve_command(options: argparse.Namespace, command: Sequence[str]) ->
     for testbed in testbeds:
         for fault in testbed.faults.list_unfired():
             print(f"pairvol: warning: {fault.explain_no_hits()}", file=sys.stderr)
-    return status
+    # The arrays have stopped, so the checks have seen the end of each connection.
+    return _report_violations(testbeds, tolerated, status) if options.strict else status
 
 
 @asynccontextmanager
@@ -100,6 +107,23 @@ async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[li
     else:
         async with running_array(options, build_configuration(options), hang_up=asyncio.Event()) as running:
             yield [running.testbed], running.control_url
+
+
+def _parse_tolerated(options: argparse.Namespace) -> list[Rule]:
+    if options.tolerate and not options.strict:
+        raise UserError("--tolerate has no effect without --strict", fix="add --strict")
+    return [parse_rule(name) for name in options.tolerate or ()]
+
+
+def _report_violations(testbeds: Sequence[Testbed], tolerated: Collection[Rule], status: int) -> int:
+    """Print the violations at all arrays, and return the exit status of --strict, given that of the command."""
+    for testbed in testbeds:
+        testbed.check_results.tolerated.update(tolerated)
+        for violation in testbed.check_results.list_violations():
+            print(f"pairvol: {'error' if violation.level == MUST else 'warning'}: {violation}", file=sys.stderr)
+            if violation.level == MUST:
+                status = status or _VIOLATED
+    return status
 
 
 def _describe(testbeds: Sequence[Testbed], control_url: str) -> dict[str, str]:

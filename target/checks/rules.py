@@ -1,0 +1,83 @@
+"""The table of rules for initiators, from which target/docs/initiator-checks.md is generated."""
+
+from enum import Enum, unique
+from typing import Final, Literal
+
+from storage_model.errors import UserError
+
+Level = Literal["MUST", "SHOULD"]
+MUST: Final = "MUST"
+"""The standard requires the behaviour, or requires the target to treat its absence as an error."""
+SHOULD: Final = "SHOULD"
+RFC = "RFC 7143"
+
+
+@unique
+class Rule(Enum):
+    """One requirement on initiators. ``str(rule)`` is the name that users see, such as ``first-burst``."""
+
+    OPCODE = MUST, RFC, "§11.2.1.2", "Use only initiator opcodes."
+    RESERVED_FIELD = MUST, RFC, "§11", "Keep reserved bits zero; avoid reserved codes."
+    UNUSED_FIELD = MUST, RFC, "§11", "Zero NSG, LUN and RefCmdSN when they are reserved."
+    PADDING = SHOULD, RFC, "§11.1", "Pad with zeros."
+    DIGEST = MUST, RFC, "§13.1", "Send correct digests."
+    SEGMENT_LENGTH = MUST, RFC, "§13.12", "Respect the target's MaxRecvDataSegmentLength."
+
+    LOGIN_ORDER = MUST, RFC, "§4.2.4, §6.3", "Log in first, once, request by request."
+    LOGIN_STAGE = MUST, RFC, "§6.3", "Follow the stage transitions."
+    LOGIN_FIELDS = MUST, RFC, "§6.3, §11.12", "Keep version 0, TSIH, CID, ITT and CmdSN."
+    LOGIN_NAMES = MUST, RFC, "§6.3", "Send the names in the first request."
+    NAME_FORMAT = MUST, RFC, "§4.2.7", "Use a valid, normalized InitiatorName."
+    TEXT_FORMAT = MUST, RFC, "§6.1", "Send NUL-terminated key=value pairs in UTF-8."
+    TEXT_SEQUENCE = MUST, RFC, "§6.2, §11.10", "Continue text with the right flags and tags."
+    KEY_REPEATED = MUST, RFC, "§6.3", "Send each login key once."
+    KEY_STAGE = MUST, RFC, "§6.3, §12, §13", "Send only the current stage's initiator keys."
+    KEY_VALUE = MUST, RFC, "§6.2, §13", "Offer valid values, with FirstBurstLength within MaxBurstLength."
+    KEY_ANSWER = MUST, RFC, "§6.2", "Answer the target's offers with admissible values."
+    CHAP_KEYS = MUST, RFC, "§12.1.3", "Offer MD5, and send each step's keys."
+    CHAP_CHALLENGE = MUST, RFC, "§9.2.1", "Never reuse the target's challenge."
+    DISCOVERY_REQUEST = MUST, RFC, "§4.3", "Send only SendTargets and Logout in discovery."
+
+    CMD_SN = MUST, RFC, "§4.2.2.1", "Number commands consecutively; immediate ones do not count."
+    CMD_WINDOW = MUST, RFC, "§4.2.2.1", "Stop at MaxCmdSN."
+    EXP_STAT_SN = MUST, RFC, "§4.2.2.2", "Acknowledge only status that was sent."
+    TASK_TAG = MUST, RFC, "§11.2.1.8", "Give each task a unique, unreserved tag."
+    TASK_REFERENCE = MUST, RFC, "§11.5.4, §11.5.5", "Reference the right tag and CmdSN."
+    COMMAND_FLAGS = MUST, RFC, "§11.3", "Match F, R and W to the transfer."
+    EXPECTED_LENGTH = SHOULD, RFC, "§11.3.4", "Expect the length that the CDB transfers."
+
+    UNSOLICITED_DATA = MUST, RFC, "§4.2.5.2, §13.11", "Respect InitialR2T, ImmediateData and command order."
+    FIRST_BURST = MUST, RFC, "§4.2.5.2", "Keep unsolicited data within FirstBurstLength and the transfer."
+    BURST_LENGTH = MUST, RFC, "§4.2.5.2, §11.8", "Send exactly the length of each burst."
+    DATA_TAGS = MUST, RFC, "§11.7.4", "Copy the R2T's tags and LUN."
+    DATA_ORDER = MUST, RFC, "§11.7.5, §11.8", "Keep DataSN, offsets and R2Ts in order."
+    DATA_ALIGNMENT = SHOULD, RFC, "§11.7.7", "Fill non-final Data-Out PDUs to whole words."
+    R2T_UNANSWERED = MUST, RFC, "§4.2.5.2", "Answer each R2T, ending with F."
+
+    NOP_FIELDS = MUST, RFC, "§11.18", "Send ping replies as immediate, copying tag and LUN."
+    PING_UNANSWERED = MUST, RFC, "§11.18", "Answer each ping."
+    LOGOUT_IGNORED = MUST, RFC, "§11.9.1", "Log out in time on request."
+    LOGOUT_DELAYED = SHOULD, RFC, "§11.9.1", "Start no command after that request."
+    AFTER_LOGOUT = MUST, RFC, "§11.14", "Send no request after Logout."
+
+    ACA = MUST, "SAM-5", "5.2", "Set NACA only if supported."
+    CDB_RESERVED = MUST, "SPC-4", "3.5", "Keep reserved CDB bits zero."
+    INQUIRY_PAGE = MUST, "SPC-4", "6.4.1", "Set EVPD to request a page."
+    LBA_RANGE = MUST, "SBC-3", "4.5", "Stay within the capacity."
+    TRANSFER_LIMIT = MUST, "SBC-4", "6.6.4", "Respect the maximum transfer lengths."
+    UNMAP_LIMIT = MUST, "SBC-4", "6.6.4", "Respect UNMAP's block and descriptor limits."
+    WRITE_SAME_LIMIT = MUST, "SBC-4", "6.6.4", "Respect WRITE SAME's limit and WSNZ."
+
+    def __init__(self, level: Level, standard: str, section: str, summary: str) -> None:
+        self.level, self.standard, self.section, self.summary = level, standard, section, summary
+
+    def __str__(self) -> str:
+        return self.name.lower().replace("_", "-")
+
+
+def parse_rule(name: str) -> Rule:
+    """Return the rule with a name such as ``first-burst``. Raises UserError."""
+    for rule in Rule:
+        if str(rule) == name:
+            return rule
+    raise UserError(f"no rule is named {name!r}", fix="give the name that a violation shows, such as first-burst")

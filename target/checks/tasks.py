@@ -1,0 +1,196 @@
+"""The checks of task tags, SCSI commands and their Data-Out sequences."""
+
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from storage_model.standards.iscsi_codes import RESERVED_TAG, lun_from_bytes
+from storage_model.standards.iscsi_pdu import (
+    DataOutPdu,
+    LogoutRequestPdu,
+    NopOutPdu,
+    R2TPdu,
+    ScsiCommandPdu,
+    TaskManagementRequestPdu,
+    TextRequestPdu,
+)
+from storage_model.standards.iscsi_text import NO, YES
+from storage_model.standards.scsi_cdb import OperationCode
+from storage_model.standards.scsi_task import TaskFunction
+from storage_model.standards.serial_number import serial_le, serial_lt
+from storage_model.volume import Buffer
+from target.checks.results import Report
+from target.checks.rules import Rule
+from target.checks.scsi import FindDisk, check_blocks, check_cdb, check_unmap
+
+MAX_TASKS = 1024
+Request = ScsiCommandPdu | NopOutPdu | TaskManagementRequestPdu | TextRequestPdu | LogoutRequestPdu
+"""The PDUs of the full feature phase that have a CmdSN."""
+
+
+@dataclass(slots=True)
+class _Burst:
+    """The rest of a Data-Out sequence, from byte ``offset`` to ``end``. An unsolicited one has no ``r2t``."""
+
+    offset: int
+    end: int
+    r2t: R2TPdu | None = None
+    data_sn: int = 0
+
+
+@dataclass(slots=True)
+class _Task:
+    cmd_sn: int
+    is_immediate: bool
+    is_open: bool = True  # False as soon as the initiator may consider the task ended
+    stat_sn: int | None = None
+    bursts: dict[int, _Burst] | None = field(default_factory=dict)  # by TTT; None if its data cannot be followed
+    lun: int = 0
+    unmap_cdb: bytes = b""  # until the parameter list is complete
+    parameters: bytes = b""
+
+
+class TaskChecks:
+    """The latest tasks of one connection. Ended tasks are kept, because their Data-Out PDUs may be in flight."""
+
+    def __init__(self, negotiated: Mapping[str, str], find_disk: FindDisk, report: Report) -> None:
+        self._keys, self._find_disk, self._report = negotiated, find_disk, report
+        self._tasks: OrderedDict[int, _Task] = OrderedDict()
+        self._unsolicited_cmd_sn: int | None = None  # of the task that last sent an unsolicited Data-Out
+
+    @property
+    def has_open_tasks(self) -> bool:
+        return any(task.is_open for task in self._tasks.values())
+
+    def accept_retry(self, pdu: Request) -> bool:
+        """Return True if ``pdu`` repeats a command whose response the initiator has not seen (§7.2.1)."""
+        task = self._tasks.get(pdu.itt)
+        if task is None or pdu.immediate or task.is_immediate or task.cmd_sn != pdu.cmd_sn:
+            return False
+        task.bursts = None
+        return task.stat_sn is None or serial_le(pdu.exp_stat_sn, task.stat_sn)
+
+    def begin(self, pdu: Request) -> None:
+        task, previous = _Task(pdu.cmd_sn, pdu.immediate), self._tasks.pop(pdu.itt, None)
+        if isinstance(pdu, ScsiCommandPdu):
+            self._check_command(pdu, task)
+        elif isinstance(pdu, TaskManagementRequestPdu):
+            self._check_reference(pdu)
+            self.assume_aborted()
+        if pdu.itt == RESERVED_TAG:
+            self._report(Rule.TASK_TAG, "ITT", "is the reserved value FFFFFFFFh")
+        elif previous is not None and previous.is_open:
+            self._report(Rule.TASK_TAG, "ITT", f"{pdu.itt:X}h is still in use by CmdSN {previous.cmd_sn}")
+            task.bursts = None
+        self._tasks[pdu.itt] = task
+        if len(self._tasks) > MAX_TASKS:
+            self._tasks.popitem(last=False)
+
+    def end(self, itt: int, stat_sn: int) -> None:
+        if (task := self._tasks.get(itt)) is not None:
+            task.is_open, task.stat_sn = False, stat_sn
+
+    def assume_aborted(self) -> None:
+        """Permit the initiator to abandon the present tasks, because an abort ends a task without a response."""
+        for task in self._tasks.values():
+            task.is_open = False
+
+    def record_r2t(self, pdu: R2TPdu) -> None:
+        if (task := self._tasks.get(pdu.itt)) is not None and task.bursts is not None:
+            task.bursts[pdu.ttt] = _Burst(pdu.buffer_offset, pdu.buffer_offset + pdu.desired_data_transfer_length, pdu)
+
+    def list_unanswered(self) -> Iterator[R2TPdu]:
+        for task in self._tasks.values():
+            if task.is_open and task.bursts:
+                yield from (burst.r2t for burst in task.bursts.values() if burst.r2t is not None)
+
+    def _check_reference(self, pdu: TaskManagementRequestPdu) -> None:
+        tag = pdu.referenced_task_tag
+        if TaskFunction.ABORT_TASK < pdu.function < TaskFunction.TASK_REASSIGN and tag != RESERVED_TAG:
+            self._report(Rule.TASK_REFERENCE, "Referenced Task Tag", f"is {tag:X}h for function {pdu.function}")
+        elif pdu.function == TaskFunction.ABORT_TASK and (task := self._tasks.get(tag)) and task.is_open:
+            expected = pdu.cmd_sn if task.is_immediate else task.cmd_sn
+            if pdu.ref_cmd_sn != expected:
+                self._report(Rule.TASK_REFERENCE, "RefCmdSN", f"is {pdu.ref_cmd_sn} instead of {expected}")
+
+    def _check_command(self, pdu: ScsiCommandPdu, task: _Task) -> None:
+        length, expected = len(pdu.data), pdu.expected_data_transfer_length
+        if (expected and not (pdu.read or pdu.write)) or (length and not pdu.write):
+            self._report(Rule.COMMAND_FLAGS, "the direction", f"is missing for {length or expected} bytes")
+        if expected and pdu.read and pdu.write and not pdu.ahs:
+            self._report(Rule.COMMAND_FLAGS, "R and W", "are both set without a bidirectional AHS")
+        if length and self._keys["ImmediateData"] == NO:
+            self._report(Rule.UNSOLICITED_DATA, "immediate data", f"has {length} bytes, but ImmediateData is No")
+        limit = min(expected, int(self._keys["FirstBurstLength"]))
+        if length > limit:
+            self._report_first_burst(length, limit)
+        if not pdu.final:
+            task.bursts = {RESERVED_TAG: _Burst(length, limit)}
+            if not pdu.write or length == expected:
+                self._report(Rule.COMMAND_FLAGS, "the F bit", "is 0, but no data can follow")
+            elif self._keys["InitialR2T"] == YES:
+                self._report(Rule.UNSOLICITED_DATA, "the F bit", "announces Data-Out, but InitialR2T is Yes")
+        task.lun = lun_from_bytes(pdu.lun)
+        check_cdb(pdu.cdb, self._report)
+        if (disk := self._find_disk(task.lun)) is not None:
+            check_blocks(pdu, disk, self._report)
+        if pdu.cdb[0] == OperationCode.UNMAP:
+            task.unmap_cdb = pdu.cdb
+            self._collect_unmap(task, 0, pdu.data)
+        elif pdu.cdb[0] == OperationCode.PERSISTENT_RESERVE_OUT:  # PREEMPT AND ABORT can name the sender's own key
+            self.assume_aborted()
+
+    def _report_first_burst(self, length: int, limit: int) -> None:
+        name = "FirstBurstLength" if limit == int(self._keys["FirstBurstLength"]) else "the expected length"
+        self._report(Rule.FIRST_BURST, "unsolicited data", f"has {length} bytes, but {name} is {limit}")
+
+    def check_data_out(self, pdu: DataOutPdu) -> None:
+        if len(pdu.data) % 4 and not pdu.final:
+            self._report(Rule.DATA_ALIGNMENT, "DataSegmentLength", f"is {len(pdu.data)} without the F bit")
+        task = self._tasks.get(pdu.itt)
+        if task is None and len(self._tasks) < MAX_TASKS:
+            self._report(Rule.DATA_TAGS, "ITT", f"{pdu.itt:X}h belongs to no command")
+        if task is None or task.bursts is None:
+            return
+        if (burst := task.bursts.get(pdu.ttt)) is None:
+            if pdu.ttt == RESERVED_TAG:
+                self._report(Rule.UNSOLICITED_DATA, "unsolicited data", "follows a PDU with the F bit")
+            else:
+                self._report(Rule.DATA_TAGS, "TTT", f"{pdu.ttt:X}h belongs to no outstanding R2T")
+            return
+        if burst.r2t is None:
+            self._check_command_order(task)
+        elif lun_from_bytes(pdu.lun) != task.lun:
+            self._report(Rule.DATA_TAGS, "LUN", f"is {pdu.lun.hex()}h instead of {burst.r2t.lun.hex()}h")
+        elif task.is_open and burst is not next(each for each in task.bursts.values() if each.r2t):
+            self._report(Rule.DATA_ORDER, "R2TSN", f"{burst.r2t.r2t_sn} is answered before an earlier R2T")
+        self._check_burst(pdu, burst, may_end_early=not task.is_open)
+        self._collect_unmap(task, pdu.buffer_offset, pdu.data)
+        if pdu.final:
+            del task.bursts[pdu.ttt]
+
+    def _check_command_order(self, task: _Task) -> None:
+        if task.is_open and not task.is_immediate:
+            last, self._unsolicited_cmd_sn = self._unsolicited_cmd_sn, task.cmd_sn
+            if last is not None and serial_lt(task.cmd_sn, last):
+                self._report(Rule.UNSOLICITED_DATA, "the data", f"of CmdSN {task.cmd_sn} follows that of CmdSN {last}")
+
+    def _check_burst(self, pdu: DataOutPdu, burst: _Burst, *, may_end_early: bool) -> None:
+        if pdu.data_sn != burst.data_sn:
+            self._report(Rule.DATA_ORDER, "DataSN", f"is {pdu.data_sn} instead of {burst.data_sn}")
+        if pdu.buffer_offset != burst.offset and self._keys["DataPDUInOrder"] == YES:
+            self._report(Rule.DATA_ORDER, "Buffer Offset", f"is {pdu.buffer_offset} instead of {burst.offset}")
+        burst.data_sn += 1
+        burst.offset += len(pdu.data)
+        if burst.offset > burst.end and burst.r2t is None:
+            self._report_first_burst(burst.offset, burst.end)
+        elif burst.offset > burst.end or (pdu.final and burst.offset < burst.end and not may_end_early):
+            self._report(Rule.BURST_LENGTH, "the burst", f"ends at byte {burst.offset} instead of {burst.end}")
+
+    def _collect_unmap(self, task: _Task, offset: int, data: Buffer) -> None:
+        if task.unmap_cdb and offset == len(task.parameters):
+            task.parameters += data
+            if len(task.parameters) >= int.from_bytes(task.unmap_cdb[7:9]):
+                if (disk := self._find_disk(task.lun)) is not None:
+                    check_unmap(task.unmap_cdb, task.parameters, disk, self._report)
+                task.unmap_cdb = task.parameters = b""

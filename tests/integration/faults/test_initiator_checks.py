@@ -1,0 +1,132 @@
+"""The results of the initiator checks in the fixtures, over HTTP and with --strict; libiscsi and QEMU under them."""
+
+import json
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from target.checks.observer import ConnectionObserver
+from target.testing import ArrayFactory, ArrayPair, IscsiArray, Reserve6, UserError
+from tests.support.array_command import run
+from tests.support.client_tools import patterned, run_tool
+
+BREAKS_MUST, BREAKS_SHOULD = "12 00 83 0200 00", "28 00 00000000 00 0002 00"
+CLIENT = """
+import os, sys, urllib.request
+from target.testing import Device
+with Device(os.environ["ISCSI_URL"], "iqn.2026-11.org.example:client", 30, None, False, None) as device:
+    device.send(sys.argv[1], read=512)
+for path in ("/violations", "/sessions"):
+    print(urllib.request.urlopen(os.environ["PAIRVOL_CONTROL"] + path).read().decode().replace("\\n", ""))
+sys.exit(int(sys.argv[2]))
+"""
+
+
+def test_repeats_are_counted_and_rules_can_be_tolerated(iscsi_array: IscsiArray) -> None:
+    for cdb in (BREAKS_MUST, BREAKS_SHOULD, BREAKS_MUST):
+        iscsi_array.device().send(cdb, read=512)
+    must, should = iscsi_array.violations
+    assert str(must) == (
+        "inquiry-page (MUST, SPC-4 6.4.1): iqn.2026-11.org.pairvol:host-a: SCSI Command:"
+        " PAGE CODE is 83h without EVPD (2 times)"
+    )
+    assert bytes.fromhex(must.header)[32:38] == bytes.fromhex(BREAKS_MUST)
+    iscsi_array.tolerate("inquiry-page")
+    assert iscsi_array.violations == [should] and should.level == "SHOULD"
+    with pytest.raises(UserError, match="no rule is named 'inquiry'"):
+        iscsi_array.tolerate("inquiry")
+
+
+async def test_ended_session_keeps_its_keys_without_the_chap_response(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(login={"MaxBurstLength": 4096}, chap=("user", "secret123456"))
+    array.device().close()
+    await wait_until(lambda: array.sessions[0].has_ended, what="the end of the session")
+    (session,) = array.sessions
+    assert (session.offered["MaxBurstLength"], session.negotiated["MaxBurstLength"]) == ("262144", "4096")
+    assert (session.negotiated["AuthMethod"], session.offered["CHAP_R"]) == ("CHAP", "(hidden)")
+
+
+def test_array_without_records_runs_no_check(
+    iscsi_array_factory: ArrayFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(ConnectionObserver, "__init__")
+    array = iscsi_array_factory(record=False)
+    array.device().ping()
+    with pytest.raises(UserError, match="omit record=False"):
+        _ = array.violations
+
+
+@pytest.mark.parametrize("method", ["observe_initiator", "observe_target", "close"])
+def test_bug_in_the_checks_is_logged_and_spares_the_connection(
+    iscsi_array: IscsiArray, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, method: str
+) -> None:
+    monkeypatch.setattr(ConnectionObserver, method, lambda *_: 1 / 0)
+    assert iscsi_array.device().send("00 00 00 00 00 00").is_good
+    iscsi_array.drop_sessions()
+    assert caplog.text.count("internal error in the initiator checks") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "cdb", "own_status", "status", "output"),
+    [
+        ("--strict", BREAKS_MUST, 0, 3, "pairvol: error: inquiry-page"),
+        ("--strict", BREAKS_MUST, 7, 7, "pairvol: error: inquiry-page"),
+        ("--strict", BREAKS_SHOULD, 0, 0, "pairvol: warning: expected-length"),
+        ("--strict --tolerate inquiry-page", BREAKS_MUST, 0, 0, ""),
+        ("", BREAKS_MUST, 0, 0, ""),
+    ],
+)
+def test_strict_fails_only_for_a_must_rule(options: str, cdb: str, own_status: int, status: int, output: str) -> None:
+    done = run("run", *options.split(), "--", sys.executable, "-c", CLIENT, cdb, str(own_status), command=())
+    assert (done.returncode, done.stderr.partition(" (")[0]) == (status, output)
+    (violation,), (session,) = map(json.loads, done.stdout.splitlines())
+    assert violation["initiator"] == session["offered"]["InitiatorName"] == "iqn.2026-11.org.example:client"
+
+
+@pytest.mark.slow
+def test_strict_covers_the_second_site() -> None:
+    client = CLIENT.partition("for path")[0].replace('["ISCSI_URL"]', '["ISCSI_URLS"].split()[-1]')
+    done = run("run", "--two-sites", "--strict", "--", sys.executable, "-c", client, BREAKS_MUST, command=())
+    assert (done.returncode, done.stderr.count("\n")) == (3, 1), done.stderr
+
+
+def test_shim_and_pair_control_break_no_rule(array_pair: ArrayPair) -> None:
+    host = array_pair.b.host()
+    host.execute(Reserve6())
+    assert array_pair.b.sessions and array_pair.a.violations + array_pair.b.violations == []
+
+
+@pytest.mark.parametrize("options", ["--tolerate padding", "--strict --tolerate nothing"])
+def test_invalid_tolerate_is_rejected_before_the_command_runs(options: str) -> None:
+    done = run("run", *options.split(), "--", "echo", "ran", command=())
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
+
+
+@pytest.mark.parametrize("chap", [None, ("user", "secret123456")], ids=["plain", "CHAP"])
+async def test_libiscsi_and_qemu_break_only_the_documented_rules(
+    iscsi_array_factory: ArrayFactory, require_tool: Callable[[str], str], tmp_path: Path, chap: tuple[str, str] | None
+) -> None:
+    array = iscsi_array_factory(["64M", "64M"], login={"MaxRecvDataSegmentLength": 8192}, chap=chap)
+    url = array.urls[1].replace("//", f"//{'%'.join(chap)}@" if chap else "//")
+    (image := tmp_path / "image").write_bytes(patterned(8 << 20))
+    await run_tool(require_tool("iscsi-ls"), "-s", url.rsplit("/", 2)[0])
+    await run_tool(require_tool("iscsi-inq"), url)
+    await run_tool(require_tool("iscsi-perf"), "-t", "1", url)
+    await run_tool(require_tool("qemu-img"), "convert", "-n", "-W", "-O", "raw", str(image), url)
+    steps = "write 0 2M", "write -z 0 1M", "discard 0 8M", "read 0 40M", "flush"
+    await run_tool(require_tool("qemu-io"), "-f", "raw", *(f"--cmd={step}" for step in steps), url)
+    found = {f"{each.rule} {each.detail.split()[0]}" for each in array.violations}
+    assert found == {"exp-stat-sn ExpStatSN", "unused-field LUN", *(["unused-field NSG"] if chap else [])}, (
+        array.violations
+    )
+
+
+def test_transfer_limit_is_the_one_that_the_volume_reports(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory("64M,max-transfer=64K")
+    for blocks in (128, 129):
+        array.device().send(f"28 00 00000000 00 {blocks:04X} 00", read=512 * blocks)
+    assert [each.detail for each in array.violations] == ["MAXIMUM TRANSFER LENGTH is 128, but READ(10) has 129"]
