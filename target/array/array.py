@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.health.report import Health
@@ -21,6 +22,7 @@ from target.array.snapshots.restore import Restores
 from target.array.storage import Storage
 from target.array.volumes import ServedVolumes
 from target.checks.results import CheckResults
+from target.checks.scsi import describe_disk
 from target.configuration.array_identity import default_iqn
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, load_configured_witness, load_secrets
@@ -118,7 +120,7 @@ class Array:
             trace=config.trace,
             faults=self.server.faults,
             checks=checks,
-            find_disk=visible_units.get,
+            find_disk=partial(describe_disk, visible_units, self.server.faults),
         )
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)

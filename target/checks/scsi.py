@@ -1,28 +1,31 @@
 """The checks of CDBs, including the limits that the logical unit reports."""
 
-from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from collections.abc import Callable, Mapping
+from typing import NamedTuple, TypeAlias
 
 from storage_model.faults.requests import identify_command, list_block_ranges
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu
 from storage_model.standards.scsi_cdb import OperationCode, cdb_length, decode_block_cdb
+from storage_model.standards.scsi_pages import standard_inquiry
 from target.checks.results import Report
 from target.checks.rules import Rule
+from target.faults.injector import Description, FaultInjector
+from target.scsi.unit.command_row import SCSI_2_LUN
 from target.scsi.unit.limits import BlockLimits
+from target.scsi.unit.logical_unit import LogicalUnit
 
 
-class Disk(Protocol):
-    """The properties of a ``LogicalUnit`` that the checks read."""
+class Disk(NamedTuple):
+    """The properties of an LU that an initiator must respect. The defaults stand for unknown values, and permit all."""
 
-    @property
-    def block_length(self) -> int: ...
-    @property
-    def block_count(self) -> int: ...
-    @property
-    def limits(self) -> BlockLimits: ...
+    block_length: int | None = None
+    block_count: int | None = None
+    limits: BlockLimits = BlockLimits()
+    allows_naca: bool = True
+    allows_lun_in_cdb: bool = True
 
 
-FindDisk: TypeAlias = Callable[[int], Disk | None]
+FindDisk: TypeAlias = Callable[[int], Disk]
 
 _RESERVED_BITS: dict[int, str] = {
     OperationCode.TEST_UNIT_READY: "ffffffff",
@@ -43,6 +46,8 @@ _RESERVED_BITS: dict[int, str] = {
 }
 """Masks from CDB byte 1 on. The command table cannot supply them: its unused bits include valid, unsupported fields."""
 _CONTROL_RESERVED, _NACA = 0x38, 0x04
+_NORMACA, _SCSI_2 = 0x20, 2
+_OWN_INQUIRY = standard_inquiry("", "", "", removable=False, ports=1)
 _GROUPS_WITHOUT_LENGTH = 3, 6, 7
 _TRANSFERS = "READ", "WRITE", "WRITE AND VERIFY", "ORWRITE", "WRITE ATOMIC"
 _LIMITS = {
@@ -56,14 +61,31 @@ _LIMITS = {
 _UNLIMITED = 0, 0xFFFFFFFF
 
 
-def check_cdb(cdb: bytes, report: Report) -> None:
+def describe_disk(units: Mapping[int, LogicalUnit], faults: FaultInjector, lun: int) -> Disk:
+    """Return the properties that the LU at ``lun`` reports, without those that a fault has falsified."""
+    if (unit := units.get(lun)) is None:
+        return Disk(allows_lun_in_cdb=False)
+    disk = Disk()
+    if (lun, Description.CAPACITY) not in faults.falsified:
+        disk = Disk(unit.block_length, unit.block_count)
+    if (lun, Description.LIMITS) not in faults.falsified:
+        disk = disk._replace(limits=unit.limits)
+    if (lun, Description.INQUIRY) not in faults.falsified:
+        version, flags = unit.identity.present_inquiry(_OWN_INQUIRY)[2:4]
+        disk = disk._replace(allows_naca=bool(flags & _NORMACA), allows_lun_in_cdb=version <= _SCSI_2)
+    return disk
+
+
+def check_cdb(cdb: bytes, disk: Disk, report: Report) -> None:
     if cdb[0] >> 5 in _GROUPS_WITHOUT_LENGTH:
         return
     name, control = identify_command(cdb).name, cdb_length(cdb[0]) - 1
     for at, mask in (*enumerate(bytes.fromhex(_RESERVED_BITS.get(cdb[0], "")), 1), (control, _CONTROL_RESERVED)):
+        if at == 1 and disk.allows_lun_in_cdb:
+            mask &= ~SCSI_2_LUN
         if cdb[at] & mask:
             report(Rule.CDB_RESERVED, f"byte {at} of {name}", f"has the reserved bits {cdb[at] & mask:02X}h")
-    if cdb[control] & _NACA:
+    if cdb[control] & _NACA and not disk.allows_naca:
         report(Rule.ACA, name, "has NACA, but the LU does not support ACA")
     if cdb[0] == OperationCode.INQUIRY and cdb[2] and not cdb[1] & 3:  # EVPD, or the obsolete CMDDT
         report(Rule.INQUIRY_PAGE, "PAGE CODE", f"is {cdb[2]:02X}h without EVPD")
@@ -82,10 +104,10 @@ def check_blocks(pdu: ScsiCommandPdu, disk: Disk, report: Report) -> None:
         if disk.limits.wsnz:
             report(Rule.WRITE_SAME_LIMIT, name, "has 0 blocks, but WSNZ is set")
             return
-        blocks = max(disk.block_count - lba, 0)
+        blocks = max((disk.block_count or 0) - lba, 0)
     _check_range(name, lba, blocks, disk, report)
     _check_limit(*_LIMITS[family], name, blocks, disk, report)
-    if family in _TRANSFERS:
+    if family in _TRANSFERS and disk.block_length is not None:
         length, expected = blocks * disk.block_length, pdu.expected_data_transfer_length
         if length != expected:
             report(Rule.EXPECTED_LENGTH, name, f"transfers {length} bytes, but the PDU expects {expected}")
@@ -102,7 +124,7 @@ def check_unmap(cdb: bytes, parameters: bytes, disk: Disk, report: Report) -> No
 
 
 def _check_range(name: str, lba: int, blocks: int, disk: Disk, report: Report) -> None:
-    if lba + blocks > disk.block_count:
+    if disk.block_count is not None and lba + blocks > disk.block_count:
         report(Rule.LBA_RANGE, name, f"has {blocks} blocks at LBA {lba}, but the LU has {disk.block_count} blocks")
 
 

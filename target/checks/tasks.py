@@ -131,9 +131,9 @@ class TaskChecks:
             elif self._keys["InitialR2T"] == YES:
                 self._report(Rule.UNSOLICITED_DATA, "the F bit", "announces Data-Out, but InitialR2T is Yes")
         task.lun = lun_from_bytes(pdu.lun)
-        check_cdb(pdu.cdb, self._report)
-        if (disk := self._find_disk(task.lun)) is not None:
-            check_blocks(pdu, disk, self._report)
+        disk = self._find_disk(task.lun)
+        check_cdb(pdu.cdb, disk, self._report)
+        check_blocks(pdu, disk, self._report)
         if pdu.cdb[0] == OperationCode.UNMAP:
             task.unmap_cdb = pdu.cdb
             self._collect_unmap(task, 0, pdu.data)
@@ -191,6 +191,5 @@ class TaskChecks:
         if task.unmap_cdb and offset == len(task.parameters):
             task.parameters += data
             if len(task.parameters) >= int.from_bytes(task.unmap_cdb[7:9]):
-                if (disk := self._find_disk(task.lun)) is not None:
-                    check_unmap(task.unmap_cdb, task.parameters, disk, self._report)
+                check_unmap(task.unmap_cdb, task.parameters, self._find_disk(task.lun), self._report)
                 task.unmap_cdb = task.parameters = b""

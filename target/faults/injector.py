@@ -8,6 +8,7 @@ import logging
 from asyncio import Event
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from enum import Enum, auto
 from functools import partial
 from itertools import count
 from typing import Protocol
@@ -16,12 +17,29 @@ from storage_model.errors import UserError
 from storage_model.faults.fault import MAX_FAULTS, Effect, Fault, Request
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.standards.scsi_pages import VpdPage
 from target.faults.history import RequestHistory
 
 log = logging.getLogger("pairvol.faults")
 
 CanApply = Callable[[Fault], bool]
 """A function that returns False if the effect of a matching fault would not change the request."""
+
+
+class Description(Enum):
+    """A reply from which an initiator learns which commands an LU accepts."""
+
+    INQUIRY = auto()
+    CAPACITY = auto()
+    LIMITS = auto()
+
+
+_DESCRIPTIONS = {
+    ("INQUIRY", None): Description.INQUIRY,
+    ("READ CAPACITY", None): Description.CAPACITY,
+    ("INQUIRY", (VpdPage.SUPPORTED_PAGES.value, 0)): Description.LIMITS,  # it can hide the Block Limits page
+    ("INQUIRY", (VpdPage.BLOCK_LIMITS.value, 0)): Description.LIMITS,
+}
 
 
 class Timer(Protocol):
@@ -133,6 +151,8 @@ class FaultInjector:
         """True once every unshared LU needs a write cache, whose contents a power cut discards."""
         self.faults: list[SetFault] = []
         self.active: list[SetFault] = []
+        self.falsified: set[tuple[int | None, Description]] = set()
+        """The replies that a fault has ever replaced or corrupted, with their LUN. An initiator may have kept them."""
         self._removed_unfired: deque[SetFault] = deque(maxlen=MAX_FAULTS)
         self._numbers = count(1)
 
@@ -221,6 +241,9 @@ class FaultInjector:
         if not matched.count_match():
             return False
         log.debug("fault %d: hit %d: %s from %s", matched.number, matched.hits, request.type, request.initiator_name)
+        description = _DESCRIPTIONS.get((request.type.family, request.page))
+        if description is not None and matched.fault.effect in (Effect.REPLY, Effect.CORRUPT):
+            self.falsified.add((request.lun, description))
         self._update_active()
         return True
 

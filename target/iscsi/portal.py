@@ -19,6 +19,7 @@ from storage_model.process.connection_limits import ConnectionLimits, PortalLimi
 from storage_model.process.locations import short_socket_path
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import listen
+from target.checks.scsi import Disk, FindDisk
 from target.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
@@ -32,7 +33,6 @@ from target.scsi.unit.lun_mask import LunMask, Role
 
 if TYPE_CHECKING:
     from target.checks.results import CheckResults
-    from target.checks.scsi import FindDisk
     from target.iscsi.tracing import Trace
 
 
@@ -111,7 +111,7 @@ class IscsiPortal:
         trace: Sequence[str] = (),
         faults: FaultInjector | None = None,
         checks: "CheckResults | None" = None,
-        find_disk: "FindDisk" = lambda lun: None,
+        find_disk: FindDisk = lambda lun: Disk(),
     ) -> None:
         self.faults = faults or FaultInjector()
         is_traced = trace or checks is not None or self.faults.history is not None
@@ -377,7 +377,7 @@ class IscsiPortal:
             connection.end(reason)
 
 
-def _open_trace(destinations: Sequence[str], checks: "CheckResults | None", find_disk: "FindDisk") -> "Trace":
+def _open_trace(destinations: Sequence[str], checks: "CheckResults | None", find_disk: FindDisk) -> "Trace":
     from target.iscsi.tracing import Trace  # imported lazily because tracing is rarely enabled
 
     return Trace(destinations, checks, find_disk)

@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.waiting import wait_until
+from storage_model.standards.scsi_pages import vpd_page
 from target.checks.observer import ConnectionObserver
+from target.scsi.unit.limits import BlockLimits
 from target.testing import ArrayFactory, ArrayPair, IscsiArray, Reserve6, UserError
 from tests.support.array_command import run
 from tests.support.client_tools import patterned, run_tool
@@ -130,3 +132,43 @@ def test_transfer_limit_is_the_one_that_the_volume_reports(iscsi_array_factory: 
     for blocks in (128, 129):
         array.device().send(f"28 00 00000000 00 {blocks:04X} 00", read=512 * blocks)
     assert [each.detail for each in array.violations] == ["MAXIMUM TRANSFER LENGTH is 128, but READ(10) has 129"]
+
+
+def make_inquiry(start: str) -> bytes:
+    return bytes.fromhex(f"{start} 1f000002") + b"ACME    DISK            0001"
+
+
+@pytest.mark.parametrize(
+    ("on", "data", "query", "cdb", "length", "rule"),
+    [
+        ("0x25", bytes.fromhex("0000ffff 00000200"), "25" + "00" * 9, "08 00ffff 01 00", 512, "lba-range"),
+        ("0x25", bytes.fromhex("000000ff 00001000"), "25" + "00" * 9, "08 000000 01 00", 4096, "expected-length"),
+        ("0x12,page=0xb0", vpd_page(0xB0, BlockLimits().encode()), "12 01 b0 0040 00", "08 000000 10 00", 8192,
+         "transfer-limit"),
+        ("0x12", make_inquiry("00000622"), "12 00 00 0040 00", "00 00 00 00 00 04", 0, "aca"),
+    ],
+    ids=["capacity", "block length", "limits", "NORMACA"],
+)  # fmt: skip
+def test_initiator_may_trust_an_injected_reply(
+    iscsi_array_factory: ArrayFactory, on: str, data: bytes, query: str, cdb: str, length: int, rule: str
+) -> None:
+    array = iscsi_array_factory(["1M,max-transfer=4K"] * 2)
+    array.fault(f"reply={data.hex()},on={on},times=1")
+    assert array.device().send(query, read=64).data == data
+    array.restart()
+    array.device().send(cdb, read=length)
+    assert array.violations == []
+    array.device(1).send(cdb, read=length)
+    assert [each.rule for each in array.violations] == [rule]
+
+
+@pytest.mark.parametrize(
+    ("start", "rule"), [("00000622", "cdb-reserved"), ("00000202", "aca")], ids=["NORMACA", "SCSI-2"]
+)
+def test_cdb_rules_follow_the_device_profile(
+    iscsi_array_factory: ArrayFactory, tmp_path: Path, start: str, rule: str
+) -> None:
+    (tmp_path / "disk.toml").write_text(f"inquiry = '{make_inquiry(start).hex()}'")
+    array = iscsi_array_factory(["1M", f"1M,emulate={tmp_path}/disk.toml"])
+    array.device(1).send("00 20 00 00 00 04")  # with the LUN and NACA
+    assert [each.rule for each in array.violations] == [rule]
