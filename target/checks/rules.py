@@ -9,6 +9,7 @@ Level = Literal["MUST", "SHOULD"]
 MUST: Final = "MUST"
 """The standard requires the behaviour, or requires the target to treat its absence as an error."""
 SHOULD: Final = "SHOULD"
+"""The standard recommends the behaviour, or only implies it."""
 RFC = "RFC 7143"
 
 
@@ -36,11 +37,11 @@ class Rule(Enum):
     KEY_ANSWER = MUST, RFC, "§6.2", "Answer the target's offers with admissible values."
     CHAP_KEYS = MUST, RFC, "§12.1.3", "Offer MD5, and send each step's keys."
     CHAP_CHALLENGE = MUST, RFC, "§9.2.1", "Never reuse the target's challenge."
-    DISCOVERY_REQUEST = MUST, RFC, "§4.3", "Send only SendTargets and Logout in discovery."
+    DISCOVERY_REQUEST = SHOULD, RFC, "§4.3", "Send only SendTargets and Logout in discovery."
 
     CMD_SN = MUST, RFC, "§4.2.2.1", "Number commands consecutively; immediate ones do not count."
-    CMD_WINDOW = MUST, RFC, "§4.2.2.1", "Stop at MaxCmdSN."
-    EXP_STAT_SN = MUST, RFC, "§4.2.2.2", "Acknowledge only status that was sent."
+    CMD_WINDOW = MUST, RFC, "§4.2.2.1, §11.4.11", "Stop at MaxCmdSN."
+    EXP_STAT_SN = SHOULD, RFC, "§4.2.2.2", "Acknowledge only status that was sent."
     TASK_TAG = MUST, RFC, "§11.2.1.8", "Give each task a unique, unreserved tag."
     TASK_REFERENCE = MUST, RFC, "§11.5.4, §11.5.5", "Reference the right tag and CmdSN."
     COMMAND_FLAGS = MUST, RFC, "§11.3", "Match F, R and W to the transfer."
@@ -61,8 +62,8 @@ class Rule(Enum):
     AFTER_LOGOUT = MUST, RFC, "§11.14", "Send no request after Logout."
 
     ACA = MUST, "SAM-5", "5.2", "Set NACA only if supported."
-    CDB_RESERVED = MUST, "SPC-4", "3.5", "Keep reserved CDB bits zero."
-    INQUIRY_PAGE = MUST, "SPC-4", "6.4.1", "Set EVPD to request a page."
+    CDB_RESERVED = MUST, "SPC-3", "3.3.9", "Keep reserved CDB bits zero."
+    INQUIRY_PAGE = MUST, "SPC-4", "6.6.1", "Set EVPD to request a page."
     LBA_RANGE = MUST, "SBC-3", "4.5", "Stay within the capacity."
     TRANSFER_LIMIT = MUST, "SBC-4", "6.6.4", "Respect the maximum transfer lengths."
     UNMAP_LIMIT = MUST, "SBC-4", "6.6.4", "Respect UNMAP's block and descriptor limits."

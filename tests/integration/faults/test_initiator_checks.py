@@ -32,7 +32,7 @@ def test_repeats_are_counted_and_rules_can_be_tolerated(iscsi_array: IscsiArray)
         iscsi_array.device().send(cdb, read=512)
     must, should = iscsi_array.violations
     assert str(must) == (
-        "inquiry-page (MUST, SPC-4 6.4.1): iqn.2026-11.org.pairvol:host-a: SCSI Command:"
+        "inquiry-page (MUST, SPC-4 6.6.1): iqn.2026-11.org.pairvol:host-a: SCSI Command:"
         " PAGE CODE is 83h without EVPD (2 times)"
     )
     assert bytes.fromhex(must.header)[32:38] == bytes.fromhex(BREAKS_MUST)
@@ -172,3 +172,10 @@ def test_cdb_rules_follow_the_device_profile(
     array = iscsi_array_factory(["1M", f"1M,emulate={tmp_path}/disk.toml"])
     array.device(1).send("00 20 00 00 00 04")  # with the LUN and NACA
     assert [each.rule for each in array.violations] == [rule]
+
+
+@pytest.mark.slow
+def test_strict_only_warns_about_a_write_of_qemu(require_tool: Callable[[str], str]) -> None:
+    script = f'{require_tool("qemu-io")} -f raw -c "write 0 1M" "$ISCSI_URL"'
+    done = run("run", "--strict", "--", "sh", "-c", script, command=())
+    assert done.returncode == 0 and "warning: exp-stat-sn" in done.stderr, done.stderr
