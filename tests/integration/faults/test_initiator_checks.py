@@ -1,13 +1,19 @@
 """The results of the initiator checks in the fixtures, over HTTP and with --strict; libiscsi and QEMU under them."""
 
 import json
+import socket
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 from scripts.harness.waiting import wait_until
+from storage_model.standards import iscsi_pdu as pdus
+from storage_model.standards.iscsi_stream import encode_pdu
+from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_pages import vpd_page
 from target.checks.observer import ConnectionObserver
 from target.scsi.unit.limits import BlockLimits
@@ -179,3 +185,30 @@ def test_strict_only_warns_about_a_write_of_qemu(require_tool: Callable[[str], s
     script = f'{require_tool("qemu-io")} -f raw -c "write 0 1M" "$ISCSI_URL"'
     done = run("run", "--strict", "--", "sh", "-c", script, command=())
     assert done.returncode == 0 and "warning: exp-stat-sn" in done.stderr, done.stderr
+
+
+def exchange_pdus(array: IscsiArray) -> list[bytes]:
+    """Send valid and invalid requests, each of which gets one PDU in response. Return those after the login."""
+    url = urlsplit(array.url)
+    names = {"InitiatorName": "iqn.2026-11.org.example:Host", "TargetName": url.path.split("/")[1]}
+    requests: list[pdus.Pdu] = [pdus.LoginRequestPdu(transit=True, csg=1, nsg=3, data=format_text(names))]
+    write, read = "2a 00 00000000 00 0001 00", "28 00 00000000 00 0001 00"
+    for number, cdb in enumerate((read, write, read, BREAKS_MUST, BREAKS_SHOULD, "08 1fffff 01 00", "08 000000 01 04")):
+        data = patterned(512) if cdb == write else b""
+        command = pdus.ScsiCommandPdu(read=not data, write=bool(data), expected_data_transfer_length=512, data=data)
+        requests.append(replace(command, itt=number, cmd_sn=number, cdb=bytes.fromhex(cdb).ljust(16, b"\0")))
+    requests += [pdus.NopOutPdu(immediate=True, itt=20, exp_stat_sn=999), pdus.LogoutRequestPdu(immediate=True, itt=21)]
+    responses = []
+    with socket.create_connection((url.hostname, url.port or 0), 30) as client, client.makefile("rb") as stream:
+        for request in requests:
+            client.sendall(b"".join(encode_pdu(request)))
+            length = int.from_bytes((header := stream.read(48))[5:8])
+            responses.append(header + stream.read(length + -length % 4))
+    return responses[1:]
+
+
+def test_checks_change_no_byte_of_the_responses(iscsi_array_factory: ArrayFactory) -> None:
+    checked, unchecked = (iscsi_array_factory(record=record) for record in (True, False))
+    responses = exchange_pdus(checked)
+    assert responses == exchange_pdus(unchecked) and all(responses) and responses[2][48:] == patterned(512)
+    assert {"name-format", "lba-range", "aca", "cmd-sn", "exp-stat-sn"} <= {each.rule for each in checked.violations}
