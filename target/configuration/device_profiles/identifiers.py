@@ -118,10 +118,10 @@ class _Replacer:
             )
             return name[1] + new.hex().upper().encode() + (name[3] or b"") + self.text(old[name.end() :])
         if old.startswith(b"iqn."):
-            suffix = re.search(rb",[tL],0x[0-9A-Fa-f]{1,16}", old)
-            return name_string(
-                f"iqn.2026-11.com.example:{self._random(old)[:8].hex()}{suffix[0].decode() if suffix else ''}"
-            )
+            suffix = b""
+            if found := re.search(rb"(,[tL],0x)([0-9A-Fa-f]{1,16})", old):  # a portal group tag, or an LU's identifier
+                suffix = found[0] if found[1] == b",t,0x" else found[1] + self.text(found[2])
+            return name_string(f"iqn.2026-11.com.example:{self._random(old)[:8].hex()}{suffix.decode()}")
         return self.text(old)
 
     def _identify_data(self, old: bytes) -> bytes:

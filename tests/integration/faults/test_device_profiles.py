@@ -297,3 +297,9 @@ async def test_emulating_volume_is_managed_but_cannot_be_paired_later(tmp_path: 
         assert re.search(r"\nv .*local", (await sites.berlin.cli("status")).output)
         with pytest.raises(UserError, match="cannot be replicated: it has a device profile"):
             await sites.berlin.manage("volume set", name="v", mode="active/passive")
+
+
+def test_capture_replaces_the_lu_identifier_in_an_iscsi_name(iscsi_array_factory: ArrayFactory, capture) -> None:
+    page = vpd_page(0x83, b"\x03\x08\x00\x2ciqn.2026-11.com.example,L,0x5EC2E75EC2E75E\0\0")
+    array = iscsi_array_factory(emulating(f"keep_identifiers = true\nvpd = '{page.hex()}'"))
+    assert re.search(b",L,0x(?!5EC2E7)[0-9A-F]{14}\0", capture(array.url).vpd[0x83])
