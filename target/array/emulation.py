@@ -12,7 +12,7 @@ from target.configuration.device_profiles.profile import DeviceProfile, ModeData
 from target.configuration.volumes import VolumeConfig
 from target.scsi.commands.supported import is_supported, list_command
 from target.scsi.commands.table import ROWS_BY_KEY
-from target.scsi.unit.features import ListedCommand, UnitFeatures
+from target.scsi.unit.features import CommandKey, ListedCommand, UnitFeatures
 from target.scsi.unit.limits import MAXIMUM_ATOMIC_WRITE_BYTES, MAXIMUM_TRANSFER_BYTES, BlockLimits
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 
@@ -90,10 +90,16 @@ def make_features(config: VolumeConfig) -> UnitFeatures:
         layouts = tuple(_list_layouts(profile.mode, profile.changeable))
         features = replace(features, mode_layouts=layouts, device_specific=profile.mode.device_specific & DPOFUA)
     if profile.commands:
-        keys = {each.key for each in profile.commands}  # some disks list an operation code without its service actions
+        keys = set(map(_find_key, profile.commands))  # some disks list an operation code without its service actions
         missing = frozenset(key for key in _STANDARD_ROWS if key not in keys and (key[0], None) not in keys)
         features = replace(features, listed_commands=tuple(map(_add_usage, profile.commands)), missing_commands=missing)
     return features
+
+
+def _find_key(command: ListedCommand) -> CommandKey:
+    """Return the key in the command table. A disk may list each mode of READ or WRITE BUFFER as a service action."""
+    key = command.operation_code, None
+    return key if key in _STANDARD_ROWS else command.key
 
 
 def _add_usage(command: ListedCommand) -> ListedCommand:
@@ -124,7 +130,7 @@ def list_missing_features(profile: DeviceProfile, lu: LogicalUnit) -> list[str]:
     commands = sorted(
         "/".join(f"{code:02X}h" for code in each.key if code is not None)
         for each in profile.commands
-        if each.key not in works
+        if _find_key(each) not in works
     )
     absent = [f"{code:02X}h" for code in sorted(profile.vpd_codes - {*VpdPage, *profile.vpd})]
     promises = {

@@ -303,3 +303,9 @@ def test_capture_replaces_the_lu_identifier_in_an_iscsi_name(iscsi_array_factory
     page = vpd_page(0x83, b"\x03\x08\x00\x2ciqn.2026-11.com.example,L,0x5EC2E75EC2E75E\0\0")
     array = iscsi_array_factory(emulating(f"keep_identifiers = true\nvpd = '{page.hex()}'"))
     assert re.search(b",L,0x(?!5EC2E7)[0-9A-F]{14}\0", capture(array.url).vpd[0x83])
+
+
+def test_command_that_is_listed_once_per_mode_is_accepted(iscsi_array_factory: ArrayFactory, caplog) -> None:
+    disk = iscsi_array_factory(emulating("commands = '00000010 3c000002 0001000a 3c000003 0001000a'")).device()
+    assert disk.send("3c 03 00 000000 000004 00", read=4).is_good  # READ BUFFER
+    assert "lacks" not in caplog.text
