@@ -50,7 +50,8 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     lba, count = int.from_bytes(cdb[2:10], "big"), cdb[12] << 8 | cdb[13]
     check_range(lu, lba, count)
     length = count * lu.block_length
-    if count > lu.limits.maximum_atomic_transfer_length or length > MAXIMUM_ATOMIC_WRITE_BYTES:
+    max_bytes = min(lu.max_transfer_bytes, MAXIMUM_ATOMIC_WRITE_BYTES)
+    if count > lu.limits.maximum_atomic_transfer_length > 0 or length > max_bytes:
         raise invalid_field(12)
     _check_aligned(lu, lba, count)
     if not count:

@@ -412,10 +412,13 @@ async def synchronize_cache(context: CommandContext) -> TaskOutcome:
 async def pre_fetch(context: CommandContext) -> TaskOutcome:
     """Execute PRE-FETCH as a range check only (SBC-3 5.7).
 
-    GOOD status means that the blocks may not be cached. Caching is left to the page cache.
+    GOOD status means that the blocks may not be cached. Caching is left to the page cache, so only a device
+    profile limits the length.
     """
     _, lba, count = decode_block_cdb(context.cdb)
     check_range(context.lu, lba, count)
+    if (limits := context.lu.features.limits) is not None and count > limits.maximum_prefetch_length > 0:
+        raise invalid_field(_TRANSFER_LENGTH_BYTE[cdb_length(context.cdb[0])])
     return TaskOutcome()
 
 

@@ -309,3 +309,15 @@ def test_command_that_is_listed_once_per_mode_is_accepted(iscsi_array_factory: A
     disk = iscsi_array_factory(emulating("commands = '00000010 3c000002 0001000a 3c000003 0001000a'")).device()
     assert disk.send("3c 03 00 000000 000004 00", read=4).is_good  # READ BUFFER
     assert "lacks" not in caplog.text
+
+
+@pytest.mark.parametrize(("code", "block_bytes"), [("90", 0), ("9c", 512)], ids=["PRE-FETCH", "WRITE ATOMIC"])
+def test_rare_command_is_accepted_up_to_its_limit(
+    iscsi_array_factory: ArrayFactory, code: str, block_bytes: int
+) -> None:
+    limits = BlockLimits(maximum_transfer_length=2, maximum_prefetch_length=2)  # without a limit for atomic writes
+    disk = iscsi_array_factory(
+        emulating(f"vpd = '{vpd_page(0xB0, limits.encode()).hex()}'") + ",file=disk.img"
+    ).device()
+    for blocks, sense in ((2, None), (3, INVALID_FIELD)):
+        assert disk.send(f"{code} 00 {0:016x} {blocks:08x} 0000", write=bytes(blocks * block_bytes)).sense == sense
