@@ -23,6 +23,7 @@ from storage_model.process.tcp import listen_http
 from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.array.fault_control.control import MAX_BLOCK_IO_BYTES, Testbed
+from target.configuration.device_profiles.files import SHIPPED
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
 
@@ -30,7 +31,10 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN, _PORT, _FAULT = r"/luns/{lun:\d{1,5}}", r"/ports/{port:\d{1,5}}", r"/faults/{id:\d{1,18}}"
 _SNAPSHOT = r"/snapshots/{id:\d{1,18}}"
 _BLOCKS = _LUN + r"/blocks/{lba:\d{1,18}}"
-_VOLUME_SETTINGS = "block physical thin full memory write-protected removable encrypted vendor product revision".split()
+_VOLUME_SETTINGS = (
+    *"block physical thin full memory write-protected removable encrypted vendor product revision max-transfer".split(),
+    *(f"emulate={name}" for name in SHIPPED),
+)
 """The settings of ``POST /luns``. None of them names a file or a server, to which the client may have no access."""
 _QUERY_PARAMETERS = {
     "POST .*/(unit-attention|ping)": ("host", "use ?host=NAME, and put options in the request body"),
@@ -209,7 +213,7 @@ class ArrayResources:
         size, *settings = (text := await read_text(request)).split(",")
         parse_size(size, "size")
         for setting in settings:
-            if setting.partition("=")[0] not in _VOLUME_SETTINGS:
+            if setting not in _VOLUME_SETTINGS and setting.partition("=")[0] not in _VOLUME_SETTINGS:
                 raise UserError(f"{setting!r} is not possible over HTTP", fix=f"use {', '.join(_VOLUME_SETTINGS)}")
         lun = await self._testbed.add_volume(text)
         urls = [url for url in self._testbed.array.urls if url.endswith(f"/{lun}")]

@@ -175,3 +175,11 @@ async def test_client_cannot_open_a_file_as_a_volume(size: str, http, tmp_path: 
     (tmp_path / "private").write_bytes(bytes(1 << 20))
     async with http.post("/luns", data=f"{size}file={tmp_path}/private") as response:
         assert response.status == 400
+
+
+async def test_added_volume_can_emulate_only_a_shipped_profile(array: IscsiArray, http, tmp_path: Path) -> None:
+    await call(http, "POST", "/luns", "4M,emulate=tgt,max-transfer=4K")
+    assert array.device(2).send("12 00 00 0024 00", read=36).data[8:11] == b"IET"
+    (tmp_path / "tgt").write_text("keep_identifiers = true")
+    async with http.post("/luns", data=f"4M,emulate={tmp_path}/tgt") as response:
+        assert response.status == 400
