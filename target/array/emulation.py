@@ -29,6 +29,13 @@ class _EmulatedIdentity(UnitIdentity):
     inquiry: bytes
     vpd: Mapping[int, bytes]
 
+    @property
+    def wwid(self) -> bytes | None:
+        """The preferred designator or, without page 83h, the serial number. None unless it is from the profile."""
+        if VpdPage.DEVICE_IDENTIFICATION not in self.vpd[VpdPage.SUPPORTED_PAGES]:
+            return self.vpd.get(VpdPage.UNIT_SERIAL_NUMBER)
+        return self.designators[0].value if self.designators else None
+
     def present_inquiry(self, own: bytes) -> bytes:
         return self.inquiry or own
 
@@ -75,6 +82,13 @@ def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
     return _EmulatedIdentity(
         wwid, designators=tuple(designators), inquiry=bytes(inquiry), vpd=vpd, **config.inquiry_fields
     )
+
+
+def is_same_disk(one: UnitIdentity, other: UnitIdentity) -> bool:
+    """Return True if two emulated disks have the same WWID, because it was kept or is too short to be unique."""
+    if not (isinstance(one, _EmulatedIdentity) and isinstance(other, _EmulatedIdentity)):
+        return False
+    return one.wwid is not None and one.wwid == other.wwid
 
 
 def make_features(config: VolumeConfig) -> UnitFeatures:

@@ -23,6 +23,7 @@ from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
+from target.array.emulation import is_same_disk
 from target.array.offline_volumes import (
     DOUBTS,
     OfflineSet,
@@ -417,7 +418,21 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self._context.storage.sanitize.resume(volume.unit)
         log.info("volume %s: added as LUN %d", volume.name, volume.config.lun)
 
+    def _warn_of_shared_wwid(self, volume: ServedVolume) -> None:
+        for other in self.values():
+            if other is not volume and is_same_disk(volume.unit.identity, other.unit.identity):
+                log.warning(
+                    "volume %s: same WWID as volume %s; multipath would join them and corrupt data, so give device"
+                    " profile %s a longer identifier and keep_identifiers = false",
+                    volume.name,
+                    other.name,
+                    volume.config.emulate,
+                )
+                return
+
     def _show_to_hosts(self, volume: ServedVolume) -> None:
+        if volume.config.emulate is not None:
+            self._warn_of_shared_wwid(volume)
         self.units[volume.config.lun] = volume.unit
         volume.prepare_for_hosts()
         self.update_visibility(volume.config)

@@ -321,3 +321,11 @@ def test_rare_command_is_accepted_up_to_its_limit(
     ).device()
     for blocks, sense in ((2, None), (3, INVALID_FIELD)):
         assert disk.send(f"{code} 00 {0:016x} {blocks:08x} 0000", write=bytes(blocks * block_bytes)).sense == sense
+
+
+@pytest.mark.parametrize("page", [vpd_page(0x80, b"1"), vpd_page(0x83, b"\x02\x01\0\x09ACME    1")], ids=["80h", "83h"])
+def test_shared_wwid_is_named_in_a_warning(iscsi_array_factory: ArrayFactory, caplog, page: bytes) -> None:
+    iscsi_array_factory(["8M,emulate=tgt", emulating("capacity = '0000ffff 00000200'")] * 2)
+    assert "same WWID" not in caplog.text
+    iscsi_array_factory([emulating(f"vpd = '0000 0002 00{page[1]:02x} {page.hex()}'")] * 11)  # one digit has 10 values
+    assert "same WWID" in caplog.text
