@@ -9,6 +9,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from dataclasses import asdict
+from difflib import get_close_matches
 from functools import partial
 
 from aiohttp import web
@@ -92,9 +93,8 @@ def _check_client(request: web.Request, token: Secret | None) -> None:
 async def _check_and_explain(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject unknown requests, and turn errors into one line of text."""
     if request.match_info.http_exception is not None:
-        routes = "".join(f"  {line}\n" for line in describe_routes(request.app))
-        status = request.match_info.http_exception.status
-        return web.Response(status=status, text=f"{request.method} {request.path} is not supported; use\n{routes}")
+        text = f"{request.method} {request.path} is not supported; {_suggest_routes(request)}\n"
+        return web.Response(status=request.match_info.http_exception.status, text=text)
     try:
         _check_query(request)
         if request.method != "POST":
@@ -105,6 +105,13 @@ async def _check_and_explain(request: web.Request, handler: Handler) -> web.Stre
         raise web.HTTPBadRequest(text=f"{error}\n") from None
     except VolumeError as error:
         raise web.HTTPInternalServerError(text=f"the backing store failed: {error}\n") from None
+
+
+def _suggest_routes(request: web.Request) -> str:
+    """Return the fix for an unknown request: the two routes with the most similar paths."""
+    lines = {line.rpartition(" ")[2]: line for line in describe_routes(request.app)}
+    closest = " or ".join(lines[path] for path in get_close_matches(request.path[:200], lines, 2, 0.5))
+    return (f"did you mean {closest}? " if closest else "") + "GET / lists all requests"
 
 
 def _check_query(request: web.Request) -> None:

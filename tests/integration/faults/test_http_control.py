@@ -127,7 +127,8 @@ async def test_restart_completes_after_its_client_has_disconnected(array: IscsiA
         ("GET", "/faults/7", "", 404, "no fault 7"),
         ("POST", "/power-cut", "soon", 400, "such as seed=1"),
         ("PUT", "/faults", "", 405, "GET, POST, DELETE /faults"),
-        ("GET", "/fault", "", 404, "GET, POST, DELETE /faults"),
+        ("GET", "/fault", "", 404, "did you mean GET, POST, DELETE /faults or"),
+        ("GET", "/xyz", "", 404, "is not supported; GET / lists all requests\n"),
     ],
 )
 async def test_invalid_request_is_explained_and_changes_nothing(array, http, method, path, body, status, message):
