@@ -12,9 +12,12 @@ from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credenti
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.login import SessionParameters
+from initiator_shim.initiator.session_errors import ConnectionFailed, LoginRefused
 from initiator_shim.initiator.sg_device import SgDevice
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession
 from storage_model.errors import UserError
+from storage_model.options.address import Address
+from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.iscsi_text import KEYS, parse_number
 from target.cli.command import LocalCommand, print_error
 from target.cli.disk_reader import DiskReader
@@ -80,15 +83,37 @@ async def _read_device(path: str, notes: list[str]) -> Document:
         with closing(SgDevice(path)) as device:
             return await _read_disk(device, 0, path, notes)
     except OSError as error:
-        fix = "run as root" if isinstance(error, PermissionError) else f"give a SCSI device such as /dev/sg3, or {_URL}"
-        raise UserError(f"{path}: {error.strerror}", fix=fix) from None
+        fix = f"give a SCSI device that lsblk --scsi --paths lists, or {_URL}"
+        raise UserError(
+            f"{path}: {error.strerror}", fix="run as root" if isinstance(error, PermissionError) else fix
+        ) from None
+
+
+def _advise_on_url(address: Address) -> str:
+    return f"give {_URL}; iscsi-ls -s iscsi://{address} lists the targets and LUNs"
+
+
+async def _log_in(address: Address, parameters: SessionParameters) -> IscsiSession:
+    try:
+        return await IscsiSession.open(address.host, address.port, parameters, _LOGIN_TIMEOUT_SECONDS)
+    except ConnectionFailed as error:
+        raise UserError(str(error), fix="give the address and port of a running iSCSI target") from None
+    except LoginRefused as error:
+        if error.status != LoginStatus.NOT_FOUND:
+            raise
+        raise UserError(
+            f"{address} has no target {parameters.target_name} for {parameters.initiator_name}",
+            fix=_advise_on_url(address),
+        ) from None
 
 
 async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
     """Log in with offers that leave each result to the target, and twice, to learn whether it insists on a digest."""
     url = parse_unit_url(args.disk, "capture")
     if url.lun is None or url.lun > MAX_LUN:
-        raise UserError(f"capture {args.disk}: needs a target and a LUN up to {MAX_LUN}", fix=f"give {_URL}")
+        raise UserError(
+            f"capture {args.disk}: needs a target and a LUN up to {MAX_LUN}", fix=_advise_on_url(url.address)
+        )
     offer = SessionParameters(
         args.initiator_name,
         b"\x80" + secrets.token_bytes(5),  # a host's own ISID would end its session (RFC 7143 §6.3.5)
@@ -101,7 +126,7 @@ async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
     values, results = Document(), []
     for digests in ("None,CRC32C", "CRC32C,None"):
         parameters = replace(offer, header_digest=digests, data_digest=digests)
-        session = await IscsiSession.open(url.address.host, url.address.port, parameters, _LOGIN_TIMEOUT_SECONDS)
+        session = await _log_in(url.address, parameters)
         try:
             values = values or await _read_disk(session, url.lun, args.disk, notes)
             results.append(session.negotiated.values)

@@ -17,6 +17,8 @@ def parse_hex(text: str, where: str) -> bytes:
             data += bytes.fromhex(_strip(line))
         except ValueError:
             fix = "write each byte as two digits, and start a comment with #"
+            if re.fullmatch(r"\S*[./]\S+", text):
+                fix = "to name a hex file, append _file to the key"
             raise UserError(f"{where}: {line.strip()[:60]!r} is not hexadecimal", fix=fix) from None
     if not data:
         raise UserError(f"{where} has no hexadecimal data", fix="run the sg3_utils program with -HHHH, or omit the key")

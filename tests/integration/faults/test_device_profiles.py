@@ -91,7 +91,9 @@ def test_failed_capture_prints_one_line_and_no_profile(iscsi_array_factory: Arra
         array.url: "MODE SENSE 10 failed with NOT READY",
         array.url[:-1] + "7": "is not a disk",
         array.url[:-2]: "needs a target and a LUN",
-        "/dev/null": "give a SCSI device",
+        array.url[:-2] + "x/0": f"iscsi-ls -s iscsi://{array.address} lists the targets",
+        f"iscsi://127.0.0.1:1/{array.iqn}/0": "Connection refused; give the address",
+        "/dev/null": "give a SCSI device that lsblk",
     }.items():
         assert main(["capture", disk]) == 2
         output, error = capsys.readouterr()
@@ -250,6 +252,7 @@ def test_missing_features_are_named_in_a_warning(iscsi_array_factory: ArrayFacto
         ("vpd = 3", "", "vpd = 3 must be text"),
         ("vpd = '00 8x'", "", "vpd: '00 8x' is not hexadecimal; write"),
         ("vpd = '00 80 00 04 31'", "", "vpd: the page .* has 5 of its 8 bytes; give the output of sg_vpd"),
+        ("vpd = 'vpd.hex'", "", "'vpd.hex' is not hexadecimal; .* append _file"),
         ("vpd_file = 'none.hex'", "", "vpd_file: .*none.hex: No such file"),
         ("inquiry = '00'", "", "inquiry: 1 bytes are fewer than 36"),
         ("capacity = '0000ffff 00000208'", "", "capacity: pairvol lacks blocks of 520 bytes"),
