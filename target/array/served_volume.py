@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
 
 log = logging.getLogger("pairvol.array")
+profile_log = log.getChild("profiles")
 
 DRAIN_TIMEOUT_SECONDS = 5.0  # how long a change of a volume waits for the commands in flight on its LU
 OPEN_TIMEOUT_SECONDS = 10.0  # how long a disk may take to spin up, or a file system to be mounted on demand
@@ -178,7 +179,7 @@ class ServedVolume:
             erase_snapshots=partial(snapshots.erase, config.name, "erased by SANITIZE"),
         )
         if config.device_profile and (missing := ", ".join(list_missing_features(config.device_profile, unit))):
-            log.warning(
+            profile_log.warning(
                 "volume %s: device profile %s promises features that pairvol lacks: %s",
                 config.name,
                 config.emulate,

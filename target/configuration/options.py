@@ -99,7 +99,8 @@ def list_settings(table: type[Table]) -> dict[str, Key]:
     return {_SINGULARS.get(key.name, key.name.replace("_", "-")): key for key in keys}
 
 
-def _describe_setting(name: str, key: Key) -> str:
+def describe_setting(name: str, key: Key) -> str:
+    """Return the syntax of a setting, such as ``file=PATH``."""
     return name if key.kind is bool else f"{name}={(key.find(Metavar) or Metavar('…')).text}"
 
 
@@ -115,7 +116,7 @@ def _parse_settings(table: type[_Table], text: str, where: str) -> _Table:
     for item in text.split(","):
         name, _, value = item.partition("=")
         if (key := settings.get(name)) is None:
-            known = ", ".join(_describe_setting(*setting) for setting in settings.items())
+            known = ", ".join(describe_setting(*setting) for setting in settings.items())
             raise UserError(f"{where}: {name!r} is not one of {known}{did_you_mean(name, settings)}")
         if bool(value) == (key.kind is bool):
             raise UserError(
@@ -154,18 +155,25 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
     return read_table(VolumeConfig, {"name": f"volume{lun}"} | values, origin, lun)
 
 
-def _split_volume_option(text: str, where: str) -> Document:
-    """Return the settings by key. The size comes first without a name, and ``thin`` and ``full`` are flags."""
+def list_volume_settings() -> dict[str, Key]:
+    """Return the settings that can follow the size in ``--volume``, by name."""
     settings = list_settings(VolumeConfig) | {name: Key(name, name, bool, False) for name in ("thin", "full")}
     del settings["size"], settings["provisioning"]
+    return settings
+
+
+def _split_volume_option(text: str, where: str) -> Document:
+    """Return the settings by key. The size comes first without a name, and ``thin`` and ``full`` are flags."""
+    settings = list_volume_settings()
     items, values = text.split(","), Document()
     if (first := settings.get(items[0].partition("=")[0])) is None or first.kind is bool:
         values["size"] = items.pop(0)
     for item in items:
         name, _, value = item.partition("=")
         if (key := settings.get(name)) is None or bool(value) == (key.kind is bool):
-            known = ", ".join(_describe_setting(*setting) for setting in settings.items())
-            raise UserError(f"{where}: {item!r} is not one of {known}{'' if key else did_you_mean(name, settings)}")
+            known = ", ".join(describe_setting(*setting) for setting in settings.items())
+            meant = "emulate" if name.endswith("profile") else name  # the closest spelling would be "file"
+            raise UserError(f"{where}: {item!r} is not one of {known}{'' if key else did_you_mean(meant, settings)}")
         if key.name in values:
             raise UserError(f"{where}: {name} is given twice", fix="omit one of them")
         values[key.name] = value or True

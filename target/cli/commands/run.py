@@ -2,7 +2,9 @@
 
 import argparse
 import asyncio
+import logging
 import os
+import shlex
 import signal
 import sys
 from collections.abc import AsyncIterator, Collection, Sequence
@@ -13,10 +15,11 @@ from urllib.parse import urlsplit
 from storage_model.errors import UserError
 from storage_model.process.service import configure_logging
 from target.array.fault_control.control import Testbed
+from target.array.served_volume import profile_log
 from target.checks.rules import MUST, Rule, parse_rule
 from target.cli.array import build_configuration, running_array
 from target.cli.command import LocalCommand
-from target.cli.commands.serve import add_array_arguments
+from target.cli.commands.serve import VOLUME_SETTING_ADVICE, add_array_arguments
 from target.runtime.event_loop import new_event_loop
 from target.runtime.signals import handle_signals
 
@@ -57,7 +60,9 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_array_arguments(parser)
     parser.add_argument("--strict", action="store_true", help="print the initiators' violations; fail for a MUST rule")
-    parser.add_argument("--tolerate", action="append", metavar="RULE", help="omit this rule from --strict; repeatable")
+    parser.add_argument(
+        "--tolerate", action="append", metavar="RULE[,...]", help="omit these rules from --strict; repeatable"
+    )
     parser.add_argument("--command", dest="words", action="append", help=argparse.SUPPRESS)
     parser.set_defaults(log_level="error", allow_faults=True)
 
@@ -76,9 +81,19 @@ def _run(options: argparse.Namespace) -> int:
     if not (options.config or options.two_sites):
         options.portal, options.volume = options.portal or [_ANY_PORT], options.volume or ["64MiB"]
     configure_logging(options.log_level)
+    if options.log_level == "error":
+        _show_profile_warnings()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the command's exit status
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(_serve_command(options, [word.removeprefix(_MARK) for word in options.words]))
+
+
+def _show_profile_warnings() -> None:
+    """Print the warnings about device profiles, because a test may rely on a feature that is missing."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("pairvol: warning: %(message)s"))
+    profile_log.addHandler(handler)
+    profile_log.setLevel(logging.WARNING)
 
 
 async def _serve_command(options: argparse.Namespace, command: Sequence[str]) -> int:
@@ -112,7 +127,7 @@ async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[li
 def _parse_tolerated(options: argparse.Namespace) -> list[Rule]:
     if options.tolerate and not options.strict:
         raise UserError("--tolerate has no effect without --strict", fix="add --strict")
-    return [parse_rule(name) for name in options.tolerate or ()]
+    return [parse_rule(name) for names in options.tolerate or () for name in names.split(",")]
 
 
 def _report_violations(testbeds: Sequence[Testbed], tolerated: Collection[Rule], status: int) -> int:
@@ -168,6 +183,8 @@ class _Child:
             self._pid = _spawn(command, environment)
         except OSError as error:
             fix = "give the path of an executable file, or a program on $PATH"
+            if " " in command[0] and isinstance(error, FileNotFoundError):
+                fix = f"for a command line, use -- sh -c {shlex.quote(command[0])}"
             print(f"pairvol: run: cannot execute {command[0]}: {error.strerror}; {fix}", file=sys.stderr)
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
         # WNOWAIT keeps the process ID reserved until no signal can be forwarded to it any more.
@@ -203,6 +220,6 @@ COMMANDS = [
         _add_arguments,
         epilog=_EPILOG,
         translate=_mark_command,
-        replaced_options={"--check": "pairvol config check"},
+        replaced_options={**VOLUME_SETTING_ADVICE, "--check": "pairvol config check"},
     )
 ]

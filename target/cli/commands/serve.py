@@ -7,7 +7,12 @@ from target.cli.array import build_configuration, serve
 from target.cli.command import SURPLUS_WORD, LocalCommand
 from target.cli.parser import OneLineParser
 from target.configuration.config import DEFAULT_PORTAL, ArrayConfig
+from target.configuration.options import describe_setting, list_volume_settings
 
+VOLUME_SETTING_ADVICE = {
+    f"--{name}": f"--volume SIZE,{describe_setting(name, key)}" for name, key in list_volume_settings().items()
+} | {"--size": "--volume SIZE"}
+"""The replacement for each volume setting that is given as an option, as ``pairvol volume add`` takes it."""
 _EPILOG = """\
 examples:
   pairvol serve --portal 127.0.0.1:3260 --volume 256MiB
@@ -188,6 +193,7 @@ COMMANDS = [
         add_array_arguments,
         epilog=_EPILOG,
         replaced_options={
+            **VOLUME_SETTING_ADVICE,
             "--check": "pairvol config check",
             "--example": "pairvol config example",
             SURPLUS_WORD: "--volume SIZE or --config FILE",

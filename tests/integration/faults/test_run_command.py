@@ -111,12 +111,23 @@ def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.Monkey
         (["--two-sites", "--volume", "1G,full", "--", "true"], 2, "give only its size"),
         (["--two-sites", "--portal", "127.0.0.1:0", "--", "true"], 2, "give it twice"),
         (["--", "/no/such/program"], 127, "cannot execute /no/such/program"),
+        (["--", "make test"], 127, "use -- sh -c 'make test'"),
+        (["--emulate", "tgt", "--", "true"], 2, "use --volume SIZE,emulate=FILE"),
+        (["--volume", "1M,profile=tgt", "--", "true"], 2, "did you mean emulate?"),
+        (["--strict", "--tolerate", "padding,zebra", "--", "true"], 2, "named 'zebra'"),
         (["--", "/"], 126, "Permission denied"),
     ],
 )
 def test_invalid_run_is_one_line(arguments: list[str], status: int, message: str) -> None:
     done = run("run", *arguments, command=())
     assert (done.returncode, done.stderr.count("\n")) == (status, 1) and message in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--log-level=warning"]])
+def test_missing_features_of_a_device_profile_are_printed_once(options: list[str]) -> None:
+    done = run("run", "--volume", "1M,emulate=lio", *options, "--", "true", command=())
+    assert (done.returncode, done.stderr.count("lio promises features")) == (0, 1)
 
 
 def test_control_interface_requires_faults_and_loopback() -> None:
