@@ -353,7 +353,7 @@ async def test_unmodified_test_configuration_is_valid(site: Site, tmp_path: Path
     [
         ("[array]", "[array", ["not TOML"]),
         ("[array]", "deep = " + "[" * 5000 + "\n[array]", ["not TOML"]),
-        ("[array]", "[arrays]", ["array", "missing"]),
+        ("[array]", "[arrays]", ["arrays is not a known key", "did you mean array?"]),
         ('[array]\niqn = "iqn.2026-11.org.pairvol:site"', "[array]\niqn = 5", ["array.iqn = 5", "text"]),
         ("iqn.2026-11.org.pairvol:site", "site", ["array.iqn", "'site'"]),
         ('serial = "30096"', 'serial = "96"', ["array.serial", "'96'", "digits"]),
