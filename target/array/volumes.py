@@ -38,6 +38,7 @@ from target.array.served_volume import (
     close_unused_store,
     make_throttle,
     open_store,
+    profile_log,
 )
 from target.array.snapshots.exports import SnapshotExports
 from target.array.storage import Storage
@@ -421,7 +422,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     def _warn_of_shared_wwid(self, volume: ServedVolume) -> None:
         for other in self.values():
             if other is not volume and is_same_disk(volume.unit.identity, other.unit.identity):
-                log.warning(
+                profile_log.warning(
                     "volume %s: same WWID as volume %s; multipath would join them and corrupt data, so give device"
                     " profile %s a longer identifier and keep_identifiers = false",
                     volume.name,
