@@ -6,8 +6,11 @@ from storage_model.errors import UserError
 from storage_model.formats import Message, Stored, Unsigned, required
 
 MAX_SNAPSHOTS = 64
-"""The limit for the snapshots of one volume. A resync image does not count."""
+"""The limit for the snapshots that operators take of one volume."""
+MAX_RETAINED_SNAPSHOTS = 500
+"""The most snapshots of one volume that a schedule or a vault's retention can keep besides those."""
 RESYNC_IMAGE_NAME = "resync-image"
+TRANSFER_NAME = "backup-transfer"
 RESERVE_FRACTION = 0.05
 MAX_RESERVE_BYTES = 4 << 30
 
@@ -29,6 +32,21 @@ class SnapshotKind(Enum):
     USER = "user"
     RESYNC = "resync"
     """A resync image: the last consistent state of a replica that a resync is overwriting."""
+    SCHEDULED = "scheduled"
+    TRANSFER = "transfer"
+    """The data of a running transfer to or from a vault. A restart deletes it."""
+    RECOVERY_POINT = "recovery point"
+    """A backup at a vault. A write fails instead of invalidating it."""
+
+    @property
+    def is_temporary(self) -> bool:
+        """True if the array takes the snapshot for its own use, without a flush, and may drop it for space."""
+        return self in (SnapshotKind.RESYNC, SnapshotKind.TRANSFER)
+
+    @property
+    def limit(self) -> int:
+        """The most snapshots of this kind on one volume. This leaves room for expired ones that are still in use."""
+        return MAX_SNAPSHOTS if self is SnapshotKind.USER else MAX_SNAPSHOTS + MAX_RETAINED_SNAPSHOTS
 
 
 class SnapshotState(Enum):
@@ -88,6 +106,23 @@ class RestoreIntent(Stored, frozen=True):
     """The block that marks the volume as half restored (``target.snapshots.write_back``); None if none changes."""
 
 
+class PointOrigin(Stored, frozen=True):
+    """The transfer that has produced a recovery point, and the source's ``volume`` in one of its snapshots."""
+
+    id: str
+    site: str
+    started_at: float
+    every_seconds: Unsigned
+    """The interval after which the next point is due, or 0 if none is expected."""
+    sent_bytes: Unsigned
+    volume_count: Unsigned
+    volume: str
+    block: Unsigned
+    checksum: str
+    """The checksum that the source has computed (``target.backup.copier``)."""
+    is_damaged: bool = False
+
+
 class SnapshotRecord(Stored, frozen=True):
     """The snapshot of one volume.
 
@@ -108,6 +143,8 @@ class SnapshotRecord(Stored, frozen=True):
     export: SnapshotExport | None = required(None)
     restore: RestoreIntent | None = None
     """Set while the volume may be a mix of this snapshot and later data, also if the snapshot has become INVALID."""
+    point: PointOrigin | None = None
+    """Set for the kind RECOVERY_POINT."""
 
     @property
     def is_usable(self) -> bool:

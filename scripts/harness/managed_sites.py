@@ -50,6 +50,11 @@ class ManagedSite(Array):
         self.settings = commands.init(self.state, self.options, bundle)
         return str(self.settings["token"])
 
+    def init_vault(self, keep: str) -> str:
+        """Do the work of ``pairvol init --vault`` in this process, and return the vault's token."""
+        self.settings = commands.init_vault(self.state, self.options, free_port(), keep)
+        return str(self.settings["vault_token"])
+
     async def join(self, token: str) -> JsonObject:
         """Do the work of ``pairvol join`` in this process. Raises UserError."""
         self.settings = await commands.join(self.state, self.options, JoinToken.decode(token), {})

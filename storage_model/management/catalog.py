@@ -1,7 +1,7 @@
 """The catalog: the part of the configuration on which both sites must agree, as one immutable value.
 
-It has the replicated volumes, the hosts and the witness. A command computes the next catalog from the current one, and
-each array's reconciler makes its own configuration match. Sites are identified by their serial numbers.
+It has the replicated volumes, the hosts, the witness and the schedules. A command computes the next catalog from the
+current one, and each array's reconciler makes its own configuration match. Sites are identified by serial numbers.
 
 The catalog has nothing that belongs to one site alone: the paths of backing stores, and volumes that are not
 replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which are in the epochs of the pairs.
@@ -10,9 +10,9 @@ replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import StrEnum
-from typing import NamedTuple, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
-from msgspec import field
+from msgspec import Meta, field
 
 from storage_model.formats import Stored, Unsigned
 from storage_model.management.witness import WitnessSettings
@@ -145,6 +145,28 @@ class Host(Stored, frozen=True):
         return after.chap not in (None, self.chap) or after.addresses not in ((), self.addresses)
 
 
+class Schedule(Stored, frozen=True):
+    """Periodic work on a volume or group. It runs at the primary site, or at ``site`` if the volume is local."""
+
+    site: str
+    every_seconds: Annotated[int, Meta(gt=0)]
+
+
+class SnapshotSchedule(Schedule, frozen=True):
+    keep: Annotated[int, Meta(gt=0)]
+
+
+class BackupSchedule(Schedule, frozen=True):
+    """Transfers to the site ``vault``, at no more than ``bytes_per_second`` unless that is 0."""
+
+    vault: str
+    token: str
+    bytes_per_second: Unsigned = 0
+
+    def __repr__(self) -> str:
+        return f"BackupSchedule({self.vault})"  # without the token
+
+
 class Catalog(Stored, frozen=True):
     """The volumes and the hosts of an installation, by name. The ``with`` methods return a changed copy."""
 
@@ -166,6 +188,9 @@ class Catalog(Stored, frozen=True):
 
     The key is the name of a host, "admin" or "witness".
     """
+    schedules: dict[str, SnapshotSchedule] = field(default_factory=dict)
+    backups: dict[str, BackupSchedule] = field(default_factory=dict)
+    """Like ``schedules``, by the name of a volume or group."""
 
     def list_host_volumes(self, host: Host, site: str) -> list[str]:
         """Return the names of the volumes that ``host`` may use at ``site``."""
@@ -193,6 +218,12 @@ class Catalog(Stored, frozen=True):
     def with_hosts(self, hosts: Mapping[str, Host | None]) -> "Catalog":
         """Add or replace ``hosts``, and remove those that are None."""
         return replace(self, hosts={name: host for name, host in {**self.hosts, **hosts}.items() if host is not None})
+
+    def with_schedule(self, name: str, schedule: SnapshotSchedule | None) -> "Catalog":
+        return replace(self, schedules=_omit(self.schedules, name) | ({name: schedule} if schedule else {}))
+
+    def with_backup(self, name: str, backup: BackupSchedule | None) -> "Catalog":
+        return replace(self, backups=_omit(self.backups, name) | ({name: backup} if backup else {}))
 
     def without_overridden(self, entries: Collection[str]) -> "Catalog":
         return replace(self, overridden={key: text for key, text in self.overridden.items() if key not in entries})

@@ -35,6 +35,8 @@ MAX_HISTORY = 1024
 """The number of changes that a version lists. It is assumed to include all older ones."""
 
 _HOST_SETTINGS = tuple(name for name in Host.__struct_fields__ if name != "mappings")
+_TABLES = {"size": "sizes", "overridden": "overridden", "schedule": "schedules", "backup": "backups"}
+"""The fields of the catalog in which each item is one fact, by the first part of its path."""
 _Path = tuple[str, ...]
 """The name of a fact. Its first two parts name the entry of the catalog to which it belongs. No part has a space."""
 
@@ -172,15 +174,13 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
     for name, entry in catalog.volumes.items():
         yield ("volume", name), True
         yield ("volume", name, "entry"), entry
-    for name, size_bytes in catalog.sizes.items():
-        yield ("size", name), size_bytes
+    for kind, table in _TABLES.items():
+        yield from (((kind, name), value) for name, value in getattr(catalog, table).items())
     for name, sites in catalog.kept.items():
         yield from ((("kept", name, site), True) for site in sites)
     for name in ("admin", "witness"):
         if (value := getattr(catalog, name)) is not None:
             yield ("setting", name), value
-    for name, text in catalog.overridden.items():
-        yield ("overridden", name), text
     for name, host in catalog.hosts.items():
         yield ("host", name), True
         yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
@@ -194,10 +194,8 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
         values = {path[2:]: facts[path].value for path in paths}
         if kind == "setting":
             catalog = replace(catalog, **{name: values[()]})
-        elif kind == "size":
-            catalog.sizes[name] = values[()]
-        elif kind == "overridden":
-            catalog.overridden[name] = values[()]
+        elif kind in _TABLES:
+            getattr(catalog, _TABLES[kind])[name] = values[()]
         elif kind == "kept":
             catalog.kept[name] = tuple(site for (site,) in values)
         elif kind == "volume" and len(values) == 2:

@@ -333,7 +333,7 @@ class HealthMonitor:
         served, now = self._volumes, time.time()
         config, offline, peer = served.config, served.offline, self._remote.peer
         records = served.snapshots.list_records()
-        with_snapshots = {each.volume for each in records if each.is_usable and each.kind is SnapshotKind.USER}
+        with_snapshots = {each.volume for each in records if each.is_usable and not each.kind.is_temporary}
         volumes = [
             self._observe_volume(volume, unit, offline.volumes.get(volume), now, volume.name in with_snapshots)
             for volume in sorted((*config.volumes, *offline.volumes), key=lambda volume: volume.lun)

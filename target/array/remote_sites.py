@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from storage_model.health.facts import CatalogProblem, OverriddenValue
+from storage_model.management.backup import ScheduleStatus
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
@@ -42,6 +43,8 @@ class RemoteSites:
         self.catalog_problems: tuple[CatalogProblem, ...] = ()
         """The parts of the catalog that this array has failed to apply."""
         self.overridden_values: tuple[OverriddenValue, ...] = ()
+        self.schedules: tuple[ScheduleStatus, ...] = ()
+        """The state of the scheduled snapshots and backups, at most a second old."""
         self.has_connected = asyncio.Event()
         """Set whenever ``peer.rpc`` has opened. Its one waiter clears it."""
 

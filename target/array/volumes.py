@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from storage_model.errors import UserError
 from storage_model.nexus import normalise_name
 from storage_model.pair.states import PairRole
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
 from target.array.emulation import is_same_disk
@@ -454,8 +454,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             self.update_visibility(volume)
 
     def update_visibility(self, volume: VolumeConfig) -> None:
-        """Show the volume's LU to hosts, or hide it if the volume is pending or has no LU any more."""
-        server, unit = self._context.server, None if volume.pending else self.units.get(volume.lun)
+        """Show the volume's LU to hosts, or hide it if the volume is pending, is a vault's or has no LU any more."""
+        server, unit = self._context.server, None if volume.pending or volume.backup else self.units.get(volume.lun)
         self.exports.update()
         if self._visible_units.get(volume.lun) is not unit and volume.lun not in server.private_luns:
             self._visible_units.pop(volume.lun, None)
@@ -573,7 +573,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         return running is not None and running.operation.is_sanitize
 
     def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
-        """Free the space of the resync images on a full file system. Blocks, in the thread of the failed write.
+        """Free the space of the temporary snapshots on a full file system. Blocks, in the failed write's thread.
 
         A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
         """
@@ -583,7 +583,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             volume = self.get(image.volume)
             if volume is None or volume.side_files is None or volume.side_files.device != device:
                 continue
-            is_image = image.kind is SnapshotKind.RESYNC and image.state is SnapshotState.VALID
+            is_image = image.kind.is_temporary and image.state is SnapshotState.VALID
             if is_image and volume.name not in restoring and not volume.filter.chain.is_pinned:
                 loop.call_soon_threadsafe(self._start_invalidation, volume.name, image.number)
                 with suppress(OSError):  # the write fails again

@@ -44,7 +44,7 @@ _DIFF_OBJECTS = 256
 def format_rbd_name(record: SnapshotRecord) -> str:
     """Return the name of the RBD snapshot. The time makes it unique among gateways and reused names."""
     created_at = datetime.fromtimestamp(record.created_at, UTC)
-    name = record.name if record.kind is SnapshotKind.USER else "resync-image"
+    name = record.name if not record.kind.is_temporary else "resync-image"
     return f"{NAME_PREFIX}{name}.{created_at:%Y%m%dT%H%M%S}.{created_at.microsecond // 1000:03}Z"
 
 

@@ -194,6 +194,8 @@ async def running_array(
     try:
         testbed.start()
         await reloader.record_luns()
+        if management.scheduler is not None:
+            await management.scheduler.start()
         async with (
             _serve_joins(management, config),
             _serve_web_ui(management.new_context("the web UI"), config.web),

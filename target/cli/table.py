@@ -17,6 +17,7 @@ _MODULES = {
     "volume": "volume",
     "host": "host",
     "snapshot": "snapshot",
+    "backup": "backup",
     "pair": "pair",
     "site": "site",
     "witness": "witness",
@@ -31,7 +32,8 @@ WORDS = tuple(_MODULES)
 NOUNS = {
     "volume": "add, change and remove volumes",
     "host": "give hosts access to volumes",
-    "snapshot": "take, export and restore snapshots",
+    "snapshot": "take, schedule, export and restore snapshots",
+    "backup": "send incremental backups to a vault, and restore them",
     "pair": "suspend and resume replication, swap roles, and take over",
     "site": "change, replace and remove sites, and renew their credentials",
     "witness": "run the witness, or change the one that the sites use",

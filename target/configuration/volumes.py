@@ -63,6 +63,12 @@ def check_name(text: str, where: str) -> str:
     return text
 
 
+def check_snapshot_name(text: str) -> str:
+    """Like :func:`check_name`, but also accept the time of day that generated names contain."""
+    is_valid = len(text) <= MAX_NAME_LENGTH and _NAME.fullmatch(re.sub(r"(?<=\d):(?=\d)", "", text))
+    return text if is_valid else check_name(text, "snapshot name")
+
+
 def parse_volume_size(text: str, where: str, spelling: str = "{key}={value}") -> int:
     """Like ``parse_size``, but the error for a path or a URI shows its key, in the format ``spelling``."""
     if _PATH.fullmatch(text) and not re.fullmatch(r"[0-9.]+\w{0,2}", text):
@@ -144,6 +150,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     """Whether the volume is a [quorum disk](quorum-disk.md)."""
     pending: Annotated[Pending | None, _PENDING, RELOADABLE, FILE_ONLY] = None
     """Set by an unfinished `pairvol volume add`, `set` or `remove`. Hosts cannot see the volume."""
+    backup: Annotated[str | None, NAME, FILE_ONLY] = None
+    """Set by a [vault](backup.md) to the backup that the volume stores. Hosts cannot see the volume."""
     vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT"), Help("vendor in the INQUIRY data")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
     product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT"), Help("product in the INQUIRY data")] = None
@@ -179,6 +187,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             "is encrypted, and its key exists at only one site": self.encrypted,
             "has a device profile, and failover needs pairvol's own identity and commands": self.emulate is not None,
             "sets max_transfer, and both replicas must report the same limits": self.max_transfer_bytes is not None,
+            "stores recovery points, which pairvol backup promote turns into volumes": self.backup is not None,
         }
         # The arrays do not compare these fields, and multipathd selects the settings of a path by them.
         obstacles |= {f"sets {key}, and both replicas must report pairvol's own": True for key in self.inquiry_fields}

@@ -24,6 +24,7 @@ from target.state.drop_in_store import DropInChanges
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
+    from target.management.backup.scheduler import Scheduler
 
 QUERY_TIMEOUT_SECONDS = 3.0
 STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks
@@ -142,6 +143,7 @@ class Context:
     jobs: Jobs
     _space: SpaceLedger
     _catalog: SharedCatalog | None
+    _scheduler: "Scheduler | None"
     _approval: _Approval | None = None  # None in a step, which the plan of its command covers
 
     @property
@@ -194,9 +196,12 @@ class Context:
     @property
     def catalog(self) -> SharedCatalog:
         """The array's copy of the catalog. Raises UserError if it has no state directory."""
-        if self._catalog is None:
-            raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
-        return self._catalog
+        return _require_state_directory(self._catalog)
+
+    @property
+    def scheduler(self) -> "Scheduler":
+        """The array's schedules and its vault. Raises UserError if it has no state directory."""
+        return _require_state_directory(self._scheduler)
 
     async def apply(self, changes: DropInChanges) -> list[str]:
         """Change drop-ins and reload. Return a description of the changes, or raise UserError and change nothing."""
@@ -276,6 +281,12 @@ class Context:
             await acquire
         finally:
             timer.cancel()
+
+
+def _require_state_directory(part: ResultT | None) -> ResultT:
+    if part is None:
+        raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
+    return part
 
 
 class Wait:

@@ -14,7 +14,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
-from storage_model.snapshot import RestoreSize, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
@@ -128,22 +128,36 @@ async def _plan_restore(
     pairs.check_usable()
     await check_disks_respond(array, (each.volume for each in records))
     sizes = {each.volume: await array.snapshots.measure_restore(each) for each in records}
+    changed_bytes = sum(each.changed_bytes for each in sizes.values())
+    amount = f" ({format_bytes(changed_bytes) if changed_bytes else 'none so far'})"
+    return await plan_rollback(context, label, sizes, pairs, amount, keeps_wwids=request.keep_wwid)
+
+
+async def plan_rollback(
+    context: Context,
+    label: str,
+    sizes: Mapping[str, RestoreSize],
+    pairs: RestoredPairs,
+    amount: str = "",
+    *,
+    keeps_wwids: bool = False,
+) -> Plan:
+    """Plan to return the volumes in ``sizes`` to the state ``label``. ``amount`` describes the lost writes."""
     hosts, peer = _find_hosts(context, list(sizes)), await _query_peer(context, pairs, sizes)
-    names, changed_bytes = ", ".join(sizes), sum(each.changed_bytes for each in sizes.values())
-    changed = format_bytes(changed_bytes) if changed_bytes else "none so far"
-    rescan = "" if request.keep_wwid else ", and the WWIDs change, so hosts must add the disks again"
-    actions = [f"restore {names} to {label}", f"{'keep the' if request.keep_wwid else 'assign new'} WWIDs"]
+    array, names = context.array, ", ".join(sizes)
+    rescan = "" if keeps_wwids else ", and the WWIDs change, so hosts must add the disks again"
+    actions = [f"restore {names} to {label}", f"{'keep the' if keeps_wwids else 'assign new'} WWIDs"]
     if pairs.controls:
         actions.append(f"split and resync {', '.join(each.replica.identity.name for each in pairs.controls)}")
-    losses = [Loss(LossKind.DATA, f"all writes to {names} since {label} are lost ({changed}){rescan}")]
+    losses = [Loss(LossKind.DATA, f"all writes to {names} since {label} are lost{amount}{rescan}")]
     logged_in = hosts.logged_in + (peer.hosts.logged_in if peer else ())
-    if request.keep_wwid:
+    if keeps_wwids:
         _require_none(logged_in)
     users = [*logged_in, *hosts.disconnected, *(peer.hosts.disconnected if peer else ())]
     if peer is None:
         users.insert(0, f"any at {array.config.peer_site_name}, which is not reachable")
     if users:
-        effect = f"corrupt {names} if still attached" if request.keep_wwid else f"lose {names} until they rescan"
+        effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until they rescan"
         losses.append(Loss(LossKind.HOST_DISK, f"these hosts {effect}: {_format_hosts(users)}"))
     needs = {name: _count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
     return Plan(tuple(actions), tuple(losses), await list_space_needs(context, needs) + (peer.space if peer else ()))
@@ -175,7 +189,7 @@ async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerE
     for pair in array.config.pairs:
         if (size := request.sizes.get(pair.name)) is not None:
             kinds = {each.kind for each in array.snapshots.list_records(volume=pair.volume) if not each.problem}
-            copied_bytes = size.overwritten_bytes if SnapshotKind.USER in kinds else 0
+            copied_bytes = size.overwritten_bytes if any(not kind.is_temporary for kind in kinds) else 0
             needs[pair.volume] = _count_growth(array.volumes.require(pair.volume), size) + copied_bytes
     space: tuple[SpaceNeed, ...] = ()
     with suppress(StoreUnresponsive):

@@ -4,14 +4,15 @@ import asyncio
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from storage_model.errors import CheckCondition, NotConfirmed, PairvolError, UnknownName, UserError
 from storage_model.management.events import make_printable
+from storage_model.management.snapshot import SnapshotInfo, SnapshotListRequest
 from storage_model.protocol.management import (
     FIND_ADMIN_SOCKET,
     MAX_REQUEST_BYTES,
@@ -42,6 +43,9 @@ from target.runtime.machine_identity import is_this_machine
 from target.scsi.check_condition import build_check_condition
 from target.scsi.unit.lun_mask import Privilege
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+if TYPE_CHECKING:
+    from target.management.backup.scheduler import Scheduler
 
 log = logging.getLogger("pairvol.management")
 
@@ -88,8 +92,13 @@ class ManagementService:
         self._jobs = Jobs()
         self._space = SpaceLedger()
         self._catalog: SharedCatalog | None = None
+        self.scheduler: Scheduler | None = None
+        """The schedules and the vault, which the owner starts."""
         if array.config.state_dir is not None:
+            from target.management.backup import scheduler  # see import_deferred_modules
+
             self._catalog = SharedCatalog(array, reloader.drop_ins, lambda: require_trusted_link(array))
+            self.scheduler = scheduler.Scheduler(array, reloader, self._catalog, self._list_snapshots)
         self._peer_locks: dict[str, _PeerLock] = {}
         self._outboxes: WeakKeyDictionary[PortalConnection, _Outbox] = WeakKeyDictionary()
         self._tasks = RunningTasks()
@@ -111,13 +120,29 @@ class ManagementService:
         """Cancel all commands and steps. Repeating a command after the next start completes it."""
         self._is_stopping = True
         await self._tasks.stop()
+        if self.scheduler is not None:
+            await self.scheduler.stop()
+
+    async def _list_snapshots(self, name: str) -> Sequence[SnapshotInfo]:
+        from target.management.snapshots import list_snapshots  # see import_deferred_modules
+
+        return (await list_snapshots.function(self.new_context("a schedule"), SnapshotListRequest(name))).snapshots
 
     def new_context(
         self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] = lambda line: None
     ) -> Context:
         job = Job("a command", origin)
         return Context(
-            self._array, self._reloader, origin, is_local, progress, job, self._jobs, self._space, self._catalog
+            self._array,
+            self._reloader,
+            origin,
+            is_local,
+            progress,
+            job,
+            self._jobs,
+            self._space,
+            self._catalog,
+            self.scheduler,
         )
 
     def _spawn(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":

@@ -31,7 +31,7 @@ from target.array.snapshots.operations import (
     find_volumes,
 )
 from target.array.snapshots.pairs import is_left_behind
-from target.configuration.volumes import check_name
+from target.configuration.volumes import check_name, check_snapshot_name
 from target.management.context import PROGRESS_SECONDS, Context, PeerUnavailable, Site, Step, handles, step
 
 MAX_LISTED_SNAPSHOTS = 4096
@@ -146,7 +146,7 @@ async def _require_at_peer(context: Context, peer: Site, request: SnapshotReques
 def check_names(request: SnapshotRequest) -> None:
     """Raise UserError if a name in ``request`` is malformed."""
     check_name(request.name, "NAME")
-    check_name(request.snapshot, "snapshot name")
+    check_snapshot_name(request.snapshot)
 
 
 @handles(SNAPSHOT_CREATE)

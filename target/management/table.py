@@ -16,12 +16,15 @@ from target.management import (
     snapshots,
     witness,
 )
+from target.management.backup import restore as backup_restore
+from target.management.backup import schedules
 from target.management.context import CommandHandler, Operation, Step
 from target.management.volume import accept, add, facts, grow, remove, replace
 
 _MODULES = (
     accept,
     add,
+    backup_restore,
     configuration,
     context,
     exports,
@@ -37,6 +40,7 @@ _MODULES = (
     remove,
     replace,
     restore,
+    schedules,
     site,
     snapshots,
     witness,

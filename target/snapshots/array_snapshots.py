@@ -10,11 +10,14 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from functools import partial
+from itertools import count, groupby
+from operator import attrgetter
 
 from storage_model.errors import UserError
 from storage_model.snapshot import (
-    MAX_SNAPSHOTS,
+    PointOrigin,
     RestoreIntent,
     RestoreSize,
     SnapshotExport,
@@ -95,6 +98,16 @@ class ArraySnapshots:
         keys = [key for key in records if number in (None, key[0]) and volume in (None, key[1])]
         return [records[key] for key in sorted(keys)]
 
+    def list_snapshots(self, kind: SnapshotKind) -> dict[str, list[list[SnapshotRecord]]]:
+        """Return the records of each complete or invalid snapshot of ``kind``, oldest first, by scope."""
+        found: dict[str, list[list[SnapshotRecord]]] = {}
+        records = (each for each in self.list_records() if each.is_usable or each.state is SnapshotState.INVALID)
+        for (_, scope), parts in groupby(
+            (each for each in records if each.kind is kind), attrgetter("number", "scope")
+        ):
+            found.setdefault(scope, []).append(list(parts))
+        return found
+
     def find_record(self, number: int, volume: str) -> SnapshotRecord | None:
         """Return the record of one volume's snapshot, unless that has been deleted."""
         record = self._records.get((number, volume))
@@ -122,6 +135,16 @@ class ArraySnapshots:
         if volume not in self.volumes:
             raise UserError(f"volume {volume} is offline", fix="pairvol health shows why")
         return self.volumes[volume].chain
+
+    def open_for_restore(self, volume: str) -> VolumeSnapshots:
+        """Like :meth:`get_snapshots`, but end the tracking of changes, because a restore writes below the filter."""
+        snapshots = self.get_snapshots(volume)
+        self.volumes[volume].set_tracker(None)
+        return snapshots
+
+    def has_lost_writes(self, volume: str) -> bool:
+        """Return True if the disk of a volume may have changed by itself, and with it the unflushed snapshots."""
+        return volume in self.volumes and self.volumes[volume].has_lost_writes
 
     async def attach(
         self,
@@ -152,7 +175,8 @@ class ArraySnapshots:
             backing, chain, has_atomic_writes=has_atomic_writes, is_writing_now=is_writing_now
         )
         for record in self.list_records(volume=name):
-            if record.state is SnapshotState.CREATING or record.state.is_deleted:
+            is_abandoned = record.state is SnapshotState.CREATING or record.kind is SnapshotKind.TRANSFER
+            if is_abandoned or record.state.is_deleted:
                 self._start_deletion(record)
         return volume
 
@@ -195,14 +219,15 @@ class ArraySnapshots:
         name: str,
         kind: SnapshotKind = SnapshotKind.USER,
         check: Callable[[], None] = lambda: None,
+        origins: Mapping[str, PointOrigin] = {},
     ) -> int:
         """Take a crash-consistent snapshot of ``volumes``, and return its number once it is durable.
 
-        ``check`` runs at the snapshot point, and raises to cancel the snapshot. The volumes of a resync image are not
-        flushed, so a power loss can remove unflushed writes from it.
+        ``check`` runs at the snapshot point, and raises to cancel the snapshot. For a temporary kind, the volumes are
+        not flushed, so a power loss can remove unflushed writes from it. A recovery point has ``origins``, by volume.
         """
         records: list[SnapshotRecord] = []
-        if kind is SnapshotKind.USER:  # or the first copies, for which hosts wait, would compete with a long flush
+        if not kind.is_temporary:  # or the first copies, for which hosts wait, would compete with a long flush
             for volume in volumes:
                 self.check_can_create(volume, name, kind)
             await _flush_in_turn([self.volumes[each] for each in volumes])
@@ -213,17 +238,33 @@ class ArraySnapshots:
                 self._last_number = number = self._last_number + 1
                 fields = scope, name, kind, SnapshotState.CREATING, self._clock()
                 filters = [self.volumes[each] for each in volumes]
-                records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
+                records = [
+                    SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes, point=origins.get(each))
+                    for each in volumes
+                ]
                 pause_seconds = await self._take(records, check)
-            if kind is SnapshotKind.USER:  # it shares unchanged regions with the volume, so they must be durable there
+            if not kind.is_temporary:  # it shares unchanged regions with the volume, so they must be durable there
                 await _flush_in_turn(filters)
             await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
         except BaseException:
             for record in records:
                 self._start_deletion(record)
             raise
-        log.info("snapshot %s of %s: created; writes were paused for %.1f ms", name, scope, pause_seconds * 1000)
+        level = logging.DEBUG if kind in (SnapshotKind.TRANSFER, SnapshotKind.RECOVERY_POINT) else logging.INFO
+        log.log(level, "snapshot %s of %s: created; writes were paused for %.1f ms", name, scope, pause_seconds * 1000)
         return number
+
+    def name_after_time(self, prefix: str, time: float, scope: str) -> str:
+        """Return a name with the Unix time ``time`` in UTC, which no snapshot of ``scope`` has."""
+        taken = {each.name for each in self._records.values() if each.scope == scope}
+        name = f"{prefix}{datetime.fromtimestamp(time, UTC):%Y-%m-%dT%H:%M:%S}"
+        return next(each for each in (f"{name}.{n}" if n > 1 else name for n in count(1)) if each not in taken)
+
+    async def amend(
+        self, records: Iterable[SnapshotRecord], change: Callable[[SnapshotRecord], SnapshotRecord]
+    ) -> None:
+        """Durably change the description, but not the state, of those ``records`` that still exist."""
+        await self._update([(each.number, each.volume) for each in records], change)
 
     def _exclude_creation(self, volumes: Iterable[str]) -> AbstractAsyncContextManager[None]:
         """Keep new snapshots of ``volumes`` waiting. Other volumes are unaffected, because this disk may be stalled."""
@@ -243,15 +284,12 @@ class ArraySnapshots:
         existing = [each for each in self.list_records(volume=volume) if not each.state.is_deleted]
         if any(each.state is SnapshotState.RESTORING for each in existing):
             raise UserError(f"volume {volume} is being restored", fix="wait until that has finished")
-        names = [each.name for each in existing if each.kind is SnapshotKind.USER]
-        if kind is SnapshotKind.USER and name in names:
+        if not kind.is_temporary and any(each.name == name for each in existing):
             raise UserError(
                 f"volume {volume} already has a snapshot {name}", fix="choose another name, or delete it first"
             )
-        if kind is SnapshotKind.USER and len(names) >= MAX_SNAPSHOTS:
-            raise UserError(
-                f"volume {volume} has {MAX_SNAPSHOTS} snapshots, which is the limit", fix="delete one first"
-            )
+        if sum(each.kind is kind for each in existing) >= kind.limit:
+            raise UserError(f"volume {volume} has {kind.limit} snapshots, which is the limit", fix="delete one first")
 
     def _check_not_sanitizing(self, volumes: Iterable[str]) -> None:
         for volume in filter(self._is_sanitizing, volumes):
@@ -276,7 +314,7 @@ class ArraySnapshots:
             self._check_not_sanitizing(each.volume for each in records)
             for volume, each in zip(volumes, records, strict=True):
                 # Hosts cannot have written the added range of a resync's target, because its pair has not grown yet.
-                has_grown = volume.size_bytes != each.size_bytes and each.kind is SnapshotKind.USER
+                has_grown = volume.size_bytes != each.size_bytes and not each.kind.is_temporary
                 if has_grown or self.volumes.get(each.volume) is not volume:
                     raise UserError(f"volume {each.volume} has just grown, or was replaced", fix="repeat the command")
             await _activate(number, pauses)
@@ -337,7 +375,7 @@ class ArraySnapshots:
     async def write_back(self, number: int, on_progress: Callable[[int], None]) -> None:
         """Roll back the volumes of a RESTORING snapshot. ``on_progress`` receives the bytes of each step."""
         records = self.require_state(number, SnapshotState.RESTORING)
-        chains = [self.get_snapshots(each.volume) for each in records]
+        chains = [self.open_for_restore(each.volume) for each in records]
         for record in records:  # all of them first, so that a half-restored group always has a marker
             await write_marker(record, self.volumes[record.volume].backing)
         for record, chain in zip(records, chains, strict=True):
@@ -409,6 +447,12 @@ class ArraySnapshots:
             self._start_deletion(record)
         if wait:
             await gather_all([_wait_without_cancelling(self._deletions[number, each.volume]) for each in attached])
+
+    def discard(self, records: Iterable[SnapshotRecord]) -> None:
+        """Start to delete snapshots that a restart would delete too."""
+        for record in records:
+            if record.volume in self.volumes:
+                self._start_deletion(record)
 
     async def invalidate(self, volume: str, reason: str) -> None:
         """Discard the data of all snapshots of an attached volume at once. Their records remain, as INVALID."""

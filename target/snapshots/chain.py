@@ -8,12 +8,12 @@ the first side file, from its own on, that has the region. If none has it, it is
 import asyncio
 import re
 from asyncio import Lock, Semaphore, Task, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice, starmap, takewhile
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
-from storage_model.snapshot import SnapshotRecord, SnapshotState
+from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import (
     Buffer,
     Extent,
@@ -193,8 +193,8 @@ class SnapshotChain:
         except (InTransition, InStandby, NotReady):
             raise  # the write would fail in the same way, and its host retries
         except VolumeError as error:
-            if self._restoring is not None:
-                raise  # the restore depends on the snapshots
+            if self._restoring is not None or file.kind is SnapshotKind.RECOVERY_POINT:
+                raise  # the snapshots matter more than this write
             if file in self._files:
                 cause = "no space for its side file" if isinstance(error, SpaceExhausted) else "a copy failed"
                 self._drop(file, f"{cause}: {error}")
@@ -345,6 +345,24 @@ class SnapshotChain:
                 for run in list_runs(batch):
                     is_freeing = is_freeing and await source.try_free(run)
 
+    async def overwrite(self, number: int, regions: Mapping[int, Buffer]) -> None:
+        """Change whole regions, given in ascending order, of a TRANSFER snapshot, and of nothing else.
+
+        The next older snapshot first gets its own copies, so it does not depend on these regions, also after a crash.
+        """
+        file = self._require(number)
+        assert file.kind is SnapshotKind.TRANSFER
+        await self._store.check_space(3 * len(regions) * REGION_BYTES, is_overlay=True)
+        await self.preserve([(each * REGION_BYTES, 1) for each in regions])  # or a host's write could copy over them
+        async with self._merge_lock:
+            if index := self._files.index(self._require(number)):
+                older = self._files[index - 1]
+                shared = [each for each in regions if each < older.region_count and each not in older]
+                await older.store(
+                    {each: await self.read(number, each * REGION_BYTES, older.region_bytes(each)) for each in shared}
+                )
+            await file.store({each: memoryview(data)[: file.region_bytes(each)] for each, data in regions.items()})
+
     async def remove(self, number: int) -> None:
         if number in self._prepared:
             await _close(self._prepared.pop(number))
@@ -434,12 +452,14 @@ class SnapshotChain:
     async def _read_stored(self, number: int, region: int) -> Buffer | None:
         while (file := self._locate(number, region)) is not None:
             try:
-                return await file.read(region)
+                data = await file.read(region)
+                if self._locate(number, region) is file:  # otherwise it may have been overwritten
+                    return data
             except VolumeError as error:
                 if self._is_closed:  # the file is not damaged
                     raise
                 if self._locate(number, region) is file:  # otherwise a merge has moved the region
-                    if not isinstance(error, SideFileDamaged):
+                    if not isinstance(error, SideFileDamaged) or file.kind is SnapshotKind.RECOVERY_POINT:
                         raise  # an I/O error may be transient, and the snapshot may be the only consistent copy
                     await self.invalidate(file.number, f"a side file is damaged: {error}")
         return None

@@ -16,7 +16,7 @@ from weakref import WeakSet
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState, compute_reserve_bytes
+from storage_model.snapshot import SnapshotRecord, SnapshotState, compute_reserve_bytes
 from storage_model.volume import MediumFailure, SpaceExhausted, Volume, VolumeError
 from target.runtime.worker_threads import WorkerThreads
 from target.snapshots.side_file import bitmap_bytes
@@ -116,7 +116,7 @@ class SideFileDirectory:
                     self._open_early(number, 0 if record is None else bitmap_bytes(record.size_bytes))
             except OSError as error:
                 # The array itself deletes the file of a resync image, or of a deleted snapshot, before its record.
-                is_expected = record is not None and record.is_usable and record.kind is SnapshotKind.USER
+                is_expected = record is not None and record.is_usable and not record.kind.is_temporary
                 if is_expected or not isinstance(error, FileNotFoundError):
                     self.close_unclaimed()
                     problem = f"the side file {self._path(number)} is unavailable: {error.strerror}"

@@ -84,7 +84,7 @@ class SideFile:
 
     def __init__(self, file: Volume, record: SnapshotRecord) -> None:
         self.file = file
-        self.number, self.size_bytes = record.number, record.size_bytes
+        self.number, self.size_bytes, self.kind = record.number, record.size_bytes, record.kind
         self.region_count = count_regions(record.size_bytes)
         self._sector_count, self._entries_at, self._data_at = _find_areas(record.size_bytes)
         self._seed = checksum.crc32c(_IDENTITY.pack(_MAGIC, record.number, record.created_at, record.size_bytes))
@@ -137,7 +137,10 @@ class SideFile:
         return [sectors[first : first + _SECTORS_PER_STEP] for first in sectors[::_SECTORS_PER_STEP]]
 
     async def store(self, regions: Mapping[int, Buffer]) -> None:
-        """Durably add regions, given in ascending order, that are not stored yet. Concurrent calls share flushes."""
+        """Durably add regions, given in ascending order. Concurrent calls share flushes.
+
+        A region that is stored already is replaced, but not atomically.
+        """
         entries = {}
         for region, data in regions.items():
             is_zeros = _ZERO_REGION.startswith(data)
@@ -152,7 +155,7 @@ class SideFile:
             for region, (kind, _) in entries.items():
                 index, bit = divmod(region, _REGIONS_PER_SECTOR)
                 unflushed = self._unflushed_bits.get(index, 0)
-                self._data_counts[index] += kind == _DATA and not unflushed >> bit & 1
+                self._data_counts[index] += kind == _DATA and not unflushed >> bit & 1 and region not in self
                 self._unflushed_bits[index] = unflushed | 1 << bit
             for index in dict.fromkeys(region // _REGIONS_PER_SECTOR for region in regions):
                 await self.file.write(index * SECTOR_BYTES, self._encode_sector(index))

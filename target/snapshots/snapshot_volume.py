@@ -9,6 +9,7 @@ from typing import cast
 from storage_model.volume import AtomicVolume, BatchVolume, Buffer, CachedVolume, DirectVolume, Volume, Writes
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks, gather_all
+from target.snapshots.change_tracker import ChangeTracker
 from target.snapshots.interfaces import VolumeSnapshots
 from target.volumes.zeroing import write_zeros
 
@@ -19,7 +20,7 @@ _UNFILTERED = "read_now file_range_now readv_now submit_reads submit_flush read_
 class SnapshotVolume:
     """A filter over the backing store ``backing``, with the same optional interfaces.
 
-    While the volume has no snapshot, the synchronous methods are those of ``backing`` itself, and so cost nothing.
+    Without a snapshot or a ``tracker``, the synchronous methods are those of ``backing`` itself, and so cost nothing.
     Callers must therefore look them up for each call. ``is_writing_now`` returns True while such a write is blocked in
     another thread. Without ``has_atomic_writes``, the filter is no ``AtomicVolume``.
     """
@@ -49,6 +50,7 @@ class SnapshotVolume:
         self._waiting_batches = RunningTasks()
         self._resumed: Event | None = None  # exists while writes are paused
         self._is_checked = False
+        self.tracker: ChangeTracker | None = None
         chain.on_changed = self._bind_methods
         self._bind_methods()
 
@@ -65,6 +67,8 @@ class SnapshotVolume:
         return self._cached is not None and self._cached.has_lost_writes
 
     def clear_lost_writes(self) -> bool:
+        if self.has_lost_writes:
+            self.set_tracker(None)
         return self._cached is not None and self._cached.clear_lost_writes()
 
     @property
@@ -85,10 +89,16 @@ class SnapshotVolume:
             self._bind_methods()
             resumed.set()
 
+    def set_tracker(self, tracker: ChangeTracker | None) -> None:
+        """Report each change that starts from now on to ``tracker``."""
+        self.tracker = tracker
+        self._bind_methods()
+
     def _bind_methods(self) -> None:
         self._is_checked = self._resumed is not None or not self.chain.is_empty
         if self._direct is not None:
-            self.write_now = self._write_now if self._is_checked else self._direct.write_now
+            unchecked = self._direct.write_now if self.tracker is None else self._write_now_unchecked
+            self.write_now = self._write_now if self._is_checked else unchecked
 
     def _may_write(self, offset_bytes: int, length_bytes: int) -> bool:
         return self._resumed is None and self.chain.is_preserved(offset_bytes, length_bytes)
@@ -98,7 +108,12 @@ class SnapshotVolume:
         for offset, data in writes:
             if not is_preserved(offset, len(data)):
                 return False
-        return self._resumed is None and self._direct is not None and self._direct.write_now(writes)
+        return self._resumed is None and self._write_now_unchecked(writes)
+
+    def _write_now_unchecked(self, writes: Writes) -> bool:
+        if self.tracker is not None:
+            self.tracker.record_writes(writes)
+        return self._direct is not None and self._direct.write_now(writes)
 
     def _submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
@@ -113,6 +128,8 @@ class SnapshotVolume:
             # One batch that waits costs much less than a command on the general path for each write.
             self._waiting_batches.add(create_task(eager.report(self._write_batch(writes, fua=fua), done)))
             return True
+        if self.tracker is not None:
+            self.tracker.record_writes(writes)
         is_started = cast(BatchVolume, self.backing).submit_writes(writes, on_written, fua=fua)
         self._in_flight += is_started
         return is_started
@@ -132,6 +149,8 @@ class SnapshotVolume:
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         if self._is_checked and not self._may_write(offset_bytes, len(data)):
             await self._wait_until_writable([(offset_bytes, len(data))])
+        if self.tracker is not None:
+            self.tracker.record(offset_bytes, len(data))
         self._in_flight += 1
         try:
             await self.backing.write(offset_bytes, data, fua=fua)
@@ -169,6 +188,8 @@ class SnapshotVolume:
     async def _change(self, offset_bytes: int, length_bytes: int, change: Callable[[], Awaitable[None]]) -> None:
         """Call ``change``, which modifies a range of the backing store, once that range is writable."""
         await self._wait_until_writable([(offset_bytes, length_bytes)])
+        if self.tracker is not None:
+            self.tracker.record(offset_bytes, length_bytes)
         self._in_flight += 1
         try:
             await change()

@@ -46,7 +46,7 @@ _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
 _OLDEST_SCHEMA = 3
 """The oldest schema version that can be opened. Versions 1 and 2 were never released."""
-_MIGRATIONS: tuple[str, ...] = ()
+_MIGRATIONS: tuple[str, ...] = ("",)  # schedules in the catalog, and further kinds of snapshot
 """SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need no SQL.
 
 The schema version is the format number of the whole state directory. If only another file has changed, add "".

@@ -37,6 +37,7 @@ PURE_STDLIB = frozenset(
 PURE_NAMES = frozenset(
     {
         ("datetime", "datetime"),  # for formatting given times; no_io_builtins rejects datetime.now
+        ("datetime", "UTC"),
         ("fnmatch", "fnmatchcase"),
         ("io", "BytesIO"),
         ("io", "StringIO"),

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from functools import partial
 
 from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
-from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord
+from storage_model.snapshot import RESYNC_IMAGE_NAME, TRANSFER_NAME, SnapshotKind, SnapshotRecord
 from target.array.array import Array
 from target.configuration.config import ArrayConfig
-from target.configuration.volumes import check_name
+from target.configuration.volumes import check_snapshot_name
 
 
 def find_volumes(array: Array, name: str) -> list[str]:
@@ -52,6 +52,10 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
         )
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
         raise UnknownName(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}", name, snapshot)
+    if records[0].kind is SnapshotKind.TRANSFER and not records[0].state.is_deleted:
+        raise UserError(
+            f"{snapshot} belongs to a running backup or restore, and ends with it", fix="see pairvol backup list"
+        )
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
         raise UserError(f"several snapshots are called {snapshot}", fix=f"instead of {name}, give one of {scopes}")
@@ -63,19 +67,25 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
 
 def check_creation(array: Array, name: str, snapshot: str) -> list[str]:
     """Return the volumes of ``name``. Raises UserError unless the snapshot ``snapshot`` of them can be taken now."""
-    if check_name(snapshot, "snapshot name") == RESYNC_IMAGE_NAME:
+    if check_snapshot_name(snapshot) in (RESYNC_IMAGE_NAME, TRANSFER_NAME):
         raise UserError(f"snapshot name: {snapshot} is reserved", fix="choose another name")
     volumes = find_volumes(array, name)
-    _check_consistent(array, volumes)
+    check_consistent(array, volumes)
     for volume in volumes:
         array.snapshots.check_can_create(volume, snapshot, SnapshotKind.USER)
     return volumes
 
 
-def _check_consistent(array: Array, volumes: Sequence[str]) -> None:
+def check_consistent(array: Array, volumes: Sequence[str]) -> None:
+    """Raise UserError unless ``volumes`` have data of one point in time now."""
     array.volumes.check_no_operation(volumes)
     for volume in volumes:
         unit = array.volumes[volume].unit
+        if backup := array.volumes[volume].config.backup:
+            raise UserError(
+                f"{backup} is a backup in this vault",
+                fix=f"for volumes with its data, run pairvol backup promote {backup}",
+            )
         if unit.is_restoring:
             raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairvol snapshot list)")
         if unit.offline is not None:
@@ -91,8 +101,14 @@ async def create_snapshot(array: Array, name: str, snapshot: str) -> list[Snapsh
 
     Raises UserError or VolumeError.
     """
-    volumes = check_creation(array, name, snapshot)
-    number = await array.snapshots.create(volumes, name, snapshot, check=partial(_check_consistent, array, volumes))
+    return await take_snapshot(array, check_creation(array, name, snapshot), name, snapshot, SnapshotKind.USER)
+
+
+async def take_snapshot(
+    array: Array, volumes: Sequence[str], scope: str, snapshot: str, kind: SnapshotKind
+) -> list[SnapshotRecord]:
+    """Take a durable snapshot of ``volumes``, and return its records. Raises UserError or VolumeError."""
+    number = await array.snapshots.create(volumes, scope, snapshot, kind, partial(check_consistent, array, volumes))
     await array.volumes.stamp(volumes)  # an earlier copy of a file would falsify the snapshot
     return array.snapshots.list_records(number=number)
 

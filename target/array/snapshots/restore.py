@@ -190,7 +190,9 @@ class Restores:
     def check_snapshot(self, records: Sequence[SnapshotRecord]) -> None:
         """Raise UserError if the state of a snapshot or of its volumes rules out a restore."""
         names, volumes = f"{records[0].scope} {records[0].name}", [record.volume for record in records]
-        if records[0].kind is not SnapshotKind.USER:
+        if records[0].kind is SnapshotKind.RECOVERY_POINT:
+            raise UserError(f"{records[0].name} is a recovery point", fix=f"run pairvol backup promote {names}")
+        if records[0].kind.is_temporary:
             raise UserError(
                 f"{records[0].name} is a resync image, which only pairvol pair takeover --force restores",
                 fix="choose another snapshot from pairvol snapshot list",

@@ -12,7 +12,7 @@ from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
 from target.cli.command import LocalCommand
 from target.cli.systemd import ARRAY_SERVICE
-from target.management.setup.options import LINK_PORT, WITNESS_OPTIONS
+from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT, WITNESS_OPTIONS
 
 _EPILOG = """\
 example:
@@ -48,6 +48,12 @@ def _add_init_arguments(parser: argparse.ArgumentParser) -> None:
     )
     for key, (option, metavar, text) in WITNESS_OPTIONS.items():
         parser.add_argument(option, dest=key, metavar=metavar, help=text)
+    parser.add_argument(
+        "--vault", action="store_true", help="receive the backups of other sites, and print their token"
+    )
+    text = f"the periods for which the vault keeps a recovery point (default: {DEFAULT_RETENTION})"
+    parser.add_argument("--keep", metavar="RETENTION", help=text)
+    parser.add_argument("--vault-port", type=parse_port, metavar="N", help=f"for backups (default: {VAULT_PORT})")
     add_state_arguments(parser)
 
 
@@ -88,8 +94,11 @@ def parse_port(text: str) -> int:
 def _format_settings(result: JsonObject) -> Iterator[str]:
     yield f"  state    {result['state_dir']}"
     yield f"  iSCSI    {result['portal']}, {result['iqn']}"
-    yield f"  link     {result['link']}, TLS"
-    if result.get("status") != "pending":
+    if vault := result.get("vault"):
+        yield f"  vault    {vault}, TLS, keeps {result['keep']}"
+    else:
+        yield f"  link     {result['link']}, TLS"
+    if result.get("status") != "pending" and not vault:
         yield f"  witness  {', '.join(result['witness']) or 'none; automatic failover needs pairvol witness set TOKEN'}"
     if result["http"]:
         password = f", password in {file}" if (file := result["http_password_file"]) else ""
@@ -121,6 +130,9 @@ def _format_result(result: JsonObject) -> Iterator[str]:
             yield "  pairvol serve" + ("" if is_default else f" --state-dir {shlex.quote(result['state_dir'])}")
     if result.get("status") == "pending":
         yield f"The array completes the join as soon as {result['peer_site']} answers. Check with pairvol health."
+    if token := result.get("vault_token"):
+        yield "At a source, run this for each group. The token can add and read recovery points, so keep it secret:"
+        yield f"  pairvol backup add NAME {token}"
     if result.get("token"):
         expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result["expires_at"]))
         yield f"At the second site, run this with its name and address. The token works once, until {expiry}:"
@@ -144,7 +156,7 @@ def run_setup(args: argparse.Namespace) -> int:
 
 COMMANDS = [
     LocalCommand(
-        "init", "set up the first site, and print a join token", run_setup, _add_init_arguments, epilog=_EPILOG
+        "init", "set up the first site or a vault, and print its token", run_setup, _add_init_arguments, epilog=_EPILOG
     ),
     LocalCommand(
         "join",

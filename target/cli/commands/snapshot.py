@@ -1,9 +1,12 @@
-"""The commands ``pairvol snapshot create``, ``list``, ``export``, ``unexport``, ``restore`` and ``delete``. [IO]"""
+"""The commands of ``pairvol snapshot``. [IO]"""
 
 import argparse
 import time
 from collections.abc import Iterator
+from typing import Any
 
+from storage_model.errors import UserError
+from storage_model.management.backup import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
 from storage_model.management.exports import (
     SNAPSHOT_EXPORT,
     SNAPSHOT_UNEXPORT,
@@ -23,10 +26,10 @@ from storage_model.management.snapshot import (
 )
 from storage_model.options.sizes import format_bytes
 from target.cli.array_view import format_table
-from target.cli.client import array_command
+from target.cli.client import Call, array_command, choosing_command
 from target.cli.connection import SiteRule
 
-_NAME_HELP = "name of a volume or a group"
+NAME_HELP = "name of a volume or a group"
 _CREATE_EPILOG = """\
 The snapshot is crash-consistent across all volumes of NAME, and is stored at one site only.
 
@@ -51,7 +54,7 @@ def _parse_name(text: str) -> str:
 
 def _add_names(parser: argparse.ArgumentParser) -> None:
     """Add the arguments NAME and SNAPSHOT."""
-    parser.add_argument("name", type=_parse_name, metavar="NAME", help=_NAME_HELP)
+    parser.add_argument("name", type=_parse_name, metavar="NAME", help=NAME_HELP)
     parser.add_argument("snapshot", metavar="SNAPSHOT", help="name of the snapshot")
 
 
@@ -73,23 +76,27 @@ def _format_time(snapshot: SnapshotInfo) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.created_at))
 
 
-def _add_notes(result: SnapshotResult | SnapshotList, *lines: str) -> str:
+def add_notes(result: SnapshotResult | SnapshotList | ScheduleResult, *lines: str) -> str:
     return "\n".join((*lines, *(f"note: {note}" for note in result.notes)))
 
 
 def _format_created(result: SnapshotResult) -> str:
     volumes = ", ".join(result.volumes)
-    return _add_notes(result, f"snapshot {result.snapshot} of {result.name} created at {result.site}: {volumes}")
+    return add_notes(result, f"snapshot {result.snapshot} of {result.name} created at {result.site}: {volumes}")
 
 
 def _format_restored(result: RestoreResult) -> str:
     what = f"snapshot {result.snapshot} of {_format_time(result)}"
-    lines = [f"{result.name} restored to {what}: {format_bytes(result.restored_bytes)} written"]
+    title = f"{result.name} restored to {what}: {format_bytes(result.restored_bytes)} written"
     if result.is_aborted:
-        lines = [f"the restore of {result.name} to {what} is aborted"]
-    lines += [f"  volume {name}: WWID {wwid}" for name, wwid in result.wwids.items()]
+        title = f"the restore of {result.name} to {what} is aborted"
+    return format_restored_volumes(result, title)
+
+
+def format_restored_volumes(result: RestoreResult, title: str) -> str:
+    lines = [title, *(f"  volume {name}: WWID {wwid}" for name, wwid in result.wwids.items())]
     lines += [f"  replication of {name}: {state}" for name, state in result.pairs.items()]
-    return "\n".join((_add_notes(result, *lines), *_format_rescan(result)))
+    return "\n".join((add_notes(result, *lines), *_format_rescan(result)))
 
 
 def _format_rescan(result: RestoreResult) -> Iterator[str]:
@@ -108,11 +115,11 @@ def _format_rescan(result: RestoreResult) -> Iterator[str]:
 
 
 def _format_deleted(result: SnapshotResult) -> str:
-    return _add_notes(result, f"snapshot {result.snapshot} of {result.name} deleted at {result.site}")
+    return add_notes(result, f"snapshot {result.snapshot} of {result.name} deleted at {result.site}")
 
 
 def _describe_state(snapshot: SnapshotInfo) -> str:
-    kind = " (resync image)" if snapshot.kind == "resync" else ""
+    kind = {"user": "", "resync": " (resync image)"}.get(snapshot.kind, f" ({snapshot.kind})")
     kind += f", exported to {snapshot.exported_to}" if snapshot.exported_to else ""
     return f"{snapshot.state}{kind}" + (f": {snapshot.problem}" if snapshot.problem else "")
 
@@ -123,7 +130,7 @@ def _format_list(result: SnapshotList) -> str:
         used = format_bytes(each.used_bytes)
         rows.append((each.name, each.snapshot, each.site, _format_time(each), used, _describe_state(each)))
     lines = format_table(rows) if rows[1:] else ["no snapshots; take one with pairvol snapshot create NAME SNAPSHOT"]
-    return _add_notes(result, "\n".join(lines))
+    return add_notes(result, "\n".join(lines))
 
 
 _EXPORT_EPILOG = """\
@@ -167,6 +174,37 @@ def _describe(result: UnexportResult) -> str:
     return f"snapshot {result.snapshot} of {result.name} at {result.site}"
 
 
+_SCHEDULE_EPILOG = """\
+The primary site takes the snapshots, also after a failover, and the schedule deletes only its own. Without options, the
+command lists the schedules.
+
+example:
+  pairvol snapshot schedule shop --every 1h --keep 24"""
+
+
+def _add_schedule_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", nargs="?", metavar="NAME", help=NAME_HELP)
+    parser.add_argument("--every", metavar="INTERVAL", help="such as 15m, 1h or 1d")
+    parser.add_argument("--keep", type=int, metavar="N", help="the number of snapshots to keep, such as 24")
+    parser.add_argument("--off", action="store_true", help="end the schedule, and keep its snapshots")
+
+
+def _choose_schedule_call(args: argparse.Namespace) -> Call[Any, Any]:
+    def format_schedules(result: ScheduleList) -> str:
+        lines = [f"{each.name}: {each.describe()}" for each in result.schedules if args.name in (None, each.name)]
+        return "\n".join(lines) or "no schedule; add one with pairvol snapshot schedule NAME --every 1h --keep 24"
+
+    def format_change(result: ScheduleResult) -> str:
+        state = result.schedule.describe() if result.schedule else "the schedule has ended, and its snapshots stay"
+        return add_notes(result, f"{result.name}: {state}")
+
+    if args.every is None and args.keep is None and not args.off:
+        return Call(SNAPSHOT_SCHEDULES, format_schedules)
+    if args.name is None:
+        raise UserError("NAME is missing", fix="give a volume or a group, as in pairvol snapshot schedule shop")
+    return Call(SNAPSHOT_SCHEDULE, format_change)
+
+
 COMMANDS = [
     array_command(
         SNAPSHOT_CREATE,
@@ -175,11 +213,18 @@ COMMANDS = [
         _add_names_and_site,
         epilog=_CREATE_EPILOG,
     ),
+    choosing_command(
+        SNAPSHOT_SCHEDULE.name,
+        "take snapshots at intervals, and delete the oldest",
+        _choose_schedule_call,
+        _add_schedule_arguments,
+        epilog=_SCHEDULE_EPILOG,
+    ),
     array_command(
         SNAPSHOT_LIST,
         "list the snapshots and resync images of both sites",
         _format_list,
-        lambda parser: parser.add_argument("name", metavar="NAME", nargs="?", help=f"{_NAME_HELP} (default: all)"),
+        lambda parser: parser.add_argument("name", metavar="NAME", nargs="?", help=f"{NAME_HELP} (default: all)"),
         sites=SiteRule.ANY,
     ),
     array_command(

@@ -17,7 +17,7 @@ from storage_model.management.catalog_version import Change
 from storage_model.options.sizes import format_exact_size
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.reservations.persistent import PersistentReservation
-from storage_model.snapshot import SnapshotKind, SnapshotState
+from storage_model.snapshot import SnapshotState
 from target.array.array import Array
 from target.array.backends import BackingStore
 from target.array.reload import Preparation, Reloader
@@ -99,7 +99,7 @@ class VolumeDropIn:
     @property
     def has_snapshots(self) -> bool:
         records = self._array.snapshots.list_records(volume=self.name)
-        return any(each.kind is SnapshotKind.USER and each.state is SnapshotState.VALID for each in records)
+        return any(not each.kind.is_temporary and each.state is SnapshotState.VALID for each in records)
 
     @property
     def _base(self) -> Path:
@@ -257,9 +257,9 @@ class VolumeDropIn:
         """Raise UserError if a snapshot is being restored or, unless the removal ``may_lose`` it, is valid."""
         config = self._array.config
         for each in self._array.snapshots.list_records(volume=self.name):
-            if each.kind is SnapshotKind.USER and each.state is SnapshotState.RESTORING:
+            if not each.kind.is_temporary and each.state is SnapshotState.RESTORING:
                 raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
-            if each.kind is SnapshotKind.USER and each.state is SnapshotState.VALID and not may_lose:
+            if not each.kind.is_temporary and each.state is SnapshotState.VALID and not may_lose:
                 verb = "delete" if each.export is None else "unexport"
                 raise UserError(
                     f"volume {self.name} has snapshots at {config.site_name}",

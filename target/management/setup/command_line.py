@@ -74,7 +74,15 @@ def run_command(args: argparse.Namespace) -> JsonObject:
         return commands.issue_token(state_dir)
     if args.verb == "init":
         target_name = None if args.target_name is None else check_iqn(args.target_name, "--target-name")
-        return commands.init(state_dir, replace(_site_options(args), target_name=target_name), _read_witness(args))
+        options = replace(_site_options(args), target_name=target_name)
+        if args.vault and args.witness:
+            raise UserError("a vault needs no witness", fix="omit --witness")
+        if not args.vault and (args.keep, args.vault_port) != (None, None):
+            raise UserError("--keep and --vault-port require --vault", fix="add --vault")
+        witness = _read_witness(args)
+        if args.vault:
+            return commands.init_vault(state_dir, options, args.vault_port, args.keep)
+        return commands.init(state_dir, options, witness)
     token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
     options, files = _site_options(args), _parse_files(args.file)
     return asyncio.run(commands.join(state_dir, options, token, files, is_forced=args.force))

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from storage_model.backup.periods import parse_retention
 from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import ISCSI_PORT, Address, split_address
@@ -18,7 +19,7 @@ from target.configuration.schema import Document
 from target.management.catalog.volume_drop_in import probe_file_data
 from target.management.setup.bundle import Bundle
 from target.management.setup.exchange import IssuerUnavailable, record_joined, redeem
-from target.management.setup.options import LINK_PORT
+from target.management.setup.options import LINK_PORT, VAULT_PORT
 from target.management.setup.site_directory import (
     ADMIN_SECRET,
     CERTIFICATE,
@@ -36,6 +37,7 @@ from target.management.setup.site_directory import (
     site_document,
 )
 from target.management.setup.token import JoinToken
+from target.management.setup.vault_settings import set_up_vault
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
 ARRAY_JOIN_TIMEOUT_SECONDS = 60.0
@@ -154,6 +156,24 @@ def init(state_dir: Path, options: SiteOptions, witness: Bundle) -> JsonObject:
         if site.link is not None:
             return site.describe(peer_site=site.link["peer_site"], token=None, expires_at=None)
         return site.describe(peer_site=None, **issue_token(state_dir))
+
+
+def init_vault(state_dir: Path, options: SiteOptions, port: int | None, keep: str | None) -> JsonObject:
+    """Set up a site that receives backups, and return its settings with its token. Raises UserError."""
+    directory = SiteDirectory(state_dir)
+    if keep is not None:
+        parse_retention(keep, "--keep")
+    check_is_local(options.host)
+    with directory.try_lock() as is_stopped:
+        site = _Site(directory, options, None, is_stopped=is_stopped)
+        if (port or VAULT_PORT) in (site.listen.port, split_address(portal_of(site.document)).port):
+            raise UserError(f"the site already uses port {port or VAULT_PORT}", fix="choose another --vault-port")
+        token = (settings := set_up_vault(directory, options.host, port, keep, is_stopped=is_stopped)).token
+        if site.link is None and directory.load_certificate(site.serial) is None:
+            directory.create_certificate(site.serial)
+        if is_stopped:
+            site.save()
+        return site.describe(peer_site=None, vault=str(token.address), keep=settings.keep, vault_token=token.encode())
 
 
 def issue_token(state_dir: Path) -> JsonObject:

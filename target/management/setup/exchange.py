@@ -61,8 +61,8 @@ async def send_request(token: JoinToken, request: JsonObject) -> JsonObject:
         reply, _ = await call_join_listener(token.address, request, token.fingerprint)
     except (OSError, ValueError) as error:  # TimeoutError and ssl.SSLError are OSErrors
         raise IssuerUnavailable(
-            f"{token.issuer} at {token.address} does not answer ({_describe(error)}); its array must run, and that port"
-            " be open"
+            f"{token.issuer} at {token.address} does not answer ({describe_network_error(error)});"
+            " its array must run, and that port be open"
         ) from None
     if "retry" in reply:
         raise IssuerUnavailable(f"{token.issuer} cannot accept the join yet: {reply['retry']}")
@@ -83,7 +83,7 @@ async def call_join_listener(
     try:
         async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
             writer.write(PREAMBLE)
-            await writer.start_tls(_client_context(), ssl_handshake_timeout=REQUEST_TIMEOUT_SECONDS)
+            await writer.start_tls(client_context(), ssl_handshake_timeout=REQUEST_TIMEOUT_SECONDS)
             certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
             if fingerprint not in (None, certificate_fingerprint(certificate)):
                 raise UserError(
@@ -164,7 +164,7 @@ class JoinServer:
             async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
                 await reader.read(1)  # the client closes the connection when it has the reply
         except (OSError, ValueError) as error:
-            log.debug("join: connection failed: %s", _describe(error))
+            log.debug("join: connection failed: %s", describe_network_error(error))
         finally:
             if transport is not None:
                 transport.abort()
@@ -201,7 +201,8 @@ def server_context(certificate_file: str, private_key_file: str) -> ssl.SSLConte
     return context
 
 
-def _client_context() -> ssl.SSLContext:
+def client_context() -> ssl.SSLContext:
+    """Return a TLS context that accepts any certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -231,9 +232,11 @@ def _encode(message: JsonObject) -> bytes:
     return encode_json(message) + b"\n"
 
 
-def _describe(error: Exception) -> str:
+def describe_network_error(error: Exception) -> str:
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
+    if isinstance(error, EOFError | ConnectionError):
+        return "connection closed"
     return "timeout" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
 
 

@@ -2,6 +2,8 @@
 
 LINK_PORT = 3262
 WITNESS_PORT = 3263
+VAULT_PORT = 3264
+DEFAULT_RETENTION = "48h,30d,12w"
 WITNESS_OPTIONS = {
     "ca_file": ("--witness-ca", "FILE", "the CA certificate of etcd (default: the system's CAs)"),
     "certificate_file": ("--witness-certificate", "FILE", "a client certificate for etcd"),

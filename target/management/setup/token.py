@@ -1,4 +1,4 @@
-"""The join token and the witness token. Each has an address, the fingerprint of the certificate there, and a secret."""
+"""The tokens for a join, a witness and a vault. Each has an address, the fingerprint of a certificate, and a secret."""
 
 import base64
 import struct
@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from ipaddress import ip_address
+from typing import ClassVar, Self
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -18,9 +19,9 @@ _PREFIX = "pv1"
 _HEADER = struct.Struct(f">?5sI{_FINGERPRINT_BYTES}s{SECRET_BYTES}sHH")
 """is_replacement, serial, expires_at, fingerprint, secret, port, length of the site name. Name and host follow.
 A target name follows the site name, after a space."""
-WITNESS_SECRET_BYTES = 16
+SERVICE_SECRET_BYTES = 16
 _WITNESS_PREFIX = "pw1"
-_WITNESS_HEADER = struct.Struct(f">{_FINGERPRINT_BYTES}s{WITNESS_SECRET_BYTES}sH")
+_SERVICE_HEADER = struct.Struct(f">{_FINGERPRINT_BYTES}s{SERVICE_SECRET_BYTES}sH")
 """fingerprint, secret, port. The host follows."""
 _CHECKSUM_BYTES = 3
 _HOST_NAME = 0
@@ -75,12 +76,51 @@ class JoinToken:
 
 
 @dataclass(frozen=True, slots=True)
-class WitnessToken:
-    """The access to the built-in witness at ``address``. It can be used any number of times, and does not expire."""
+class _ServiceToken:
+    """The access to the service at ``address``. It can be used any number of times, and does not expire."""
 
+    _prefix: ClassVar[str]
     address: Address
     fingerprint: bytes
     secret: bytes = field(repr=False)
+
+    def encode(self) -> str:
+        """Return the token as one word of lower-case letters and digits."""
+        header = _SERVICE_HEADER.pack(self.fingerprint, self.secret, self.address.port)
+        return _encode_word(self._prefix, header + _encode_host(self.address.host))
+
+    @classmethod
+    def _parse(cls, word: str) -> Self | None:
+        with suppress(ValueError, IndexError, struct.error):
+            data = _decode_word(cls._prefix, word)
+            fingerprint, secret, port = _SERVICE_HEADER.unpack_from(data)
+            token = cls(Address(_decode_host(data[_SERVICE_HEADER.size :]), port), fingerprint, secret)
+            if token.encode() == word:  # verifies the prefix and the checksum
+                return token
+        return None
+
+
+class VaultToken(_ServiceToken):
+    """The right to add and read the recovery points of a vault."""
+
+    _prefix = "pb1"
+
+    @classmethod
+    def decode(cls, text: str) -> "VaultToken":
+        """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
+        if token := cls._parse(word := "".join(text.lower().split())):
+            return token
+        other = {_PREFIX: "join", _WITNESS_PREFIX: "witness"}.get(word[: len(_PREFIX)])
+        raise UserError(
+            f"this is a {other} token, not a vault token" if other else "the vault token is mistyped or incomplete",
+            fix=f"run pairvol backup vault at the vault, and copy the whole word that starts with {cls._prefix}",
+        )
+
+
+class WitnessToken(_ServiceToken):
+    """The access to the built-in witness."""
+
+    _prefix = _WITNESS_PREFIX
 
     @property
     def url(self) -> str:
@@ -90,21 +130,11 @@ class WitnessToken:
     def password(self) -> str:
         return self.secret.hex()
 
-    def encode(self) -> str:
-        """Return the token as one word of lower-case letters and digits."""
-        header = _WITNESS_HEADER.pack(self.fingerprint, self.secret, self.address.port)
-        return _encode_word(_WITNESS_PREFIX, header + _encode_host(self.address.host))
-
     @classmethod
     def decode(cls, text: str) -> "WitnessToken":
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
-        word = "".join(text.lower().split())
-        with suppress(ValueError, IndexError, struct.error):
-            data = _decode_word(_WITNESS_PREFIX, word)
-            fingerprint, secret, port = _WITNESS_HEADER.unpack_from(data)
-            token = cls(Address(_decode_host(data[_WITNESS_HEADER.size :]), port), fingerprint, secret)
-            if token.encode() == word:  # verifies the prefix and the checksum
-                return token
+        if token := cls._parse(word := "".join(text.lower().split())):
+            return token
         if word.startswith(_PREFIX):
             problem = "this is a join token, not a witness token"
         elif "." in word or ":" in word:

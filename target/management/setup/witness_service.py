@@ -23,8 +23,8 @@ from storage_model.process.service import sd_notify
 from storage_model.process.tcp import log_accept_failures
 from target.management.setup.options import WITNESS_PORT
 from target.management.setup.site_directory import SiteDirectory, check_is_local
-from target.management.setup.token import WITNESS_SECRET_BYTES, WitnessToken, certificate_fingerprint
-from target.replication.link.tls import generate_witness_certificate
+from target.management.setup.token import SERVICE_SECRET_BYTES, WitnessToken, certificate_fingerprint
+from target.replication.link.tls import generate_service_certificate
 from target.replication.witness.server import ServerCredentials, WitnessServer
 from target.runtime.signals import handle_signals
 from target.state.drop_in_store import DROP_IN_DIRECTORY, SECRETS_DIRECTORY
@@ -53,7 +53,7 @@ class _Identity:
 
     @classmethod
     def generate(cls, host: str, listen: str, port: int) -> "_Identity":
-        made, secret = generate_witness_certificate(host), secrets.token_bytes(WITNESS_SECRET_BYTES)
+        made, secret = generate_service_certificate("witness", host), secrets.token_bytes(SERVICE_SECRET_BYTES)
         return cls(_Settings(host, listen, port, secret), made.certificate + made.private_key)
 
     @property
@@ -141,7 +141,7 @@ class WitnessDirectory:
         try:
             settings, _, pem = data.decode().partition("\n")
             identity = _Identity(_Settings.decode(settings), pem)
-            if len(identity.token.secret) == WITNESS_SECRET_BYTES:
+            if len(identity.token.secret) == SERVICE_SECRET_BYTES:
                 return identity
         except ValueError:  # not shown, because it quotes the secret
             pass

@@ -13,7 +13,7 @@ from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.stores import VOLUME_ACCEPT, AcceptRequest, AcceptResult
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.request import needs_new_wwid_without
-from storage_model.snapshot import SnapshotKind, SnapshotRecord
+from storage_model.snapshot import SnapshotRecord
 from target.array.array import Array
 from target.array.backends import check_existing_key
 from target.array.store_identity import ForeignStore
@@ -121,7 +121,7 @@ def list_replica_losses(array: Array, pair: str, replica: Replica | None) -> Ite
 def list_snapshot_losses(records: Sequence[SnapshotRecord], site: str) -> Iterator[Loss]:
     """Yield the losses if the snapshots ``records`` of one volume become invalid."""
     usable = [each for each in records if each.is_usable]
-    if names := [each.name for each in usable if each.kind is SnapshotKind.USER]:
+    if names := [each.name for each in usable if not each.kind.is_temporary]:
         yield Loss(LossKind.SNAPSHOTS, f"volume {usable[0].volume} loses its snapshots at {site}: {', '.join(names)}")
     for each in usable:
         if each.export is not None:

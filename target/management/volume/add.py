@@ -377,7 +377,7 @@ async def _add_local(
                 lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
             )
             store, keys = await _choose_own_store(context, request, wanted, settings)
-            exposure = _plan_inherited_hosts(change, volume.name, [here], here)
+            exposure = plan_inherited_hosts(change, volume.name, [here], here)
             space = await _plan_filling(here, store.path, settings, 0)
             await context.present(_plan_store(here, store, settings) + space + exposure)
             with context.job.protected():
@@ -459,11 +459,11 @@ async def plan_addition(
     entry = VolumeEntry(settings, creation, adopted_at, {peer: peer_file} if peer_file else {})
     plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
     if known is None:
-        plan += _plan_inherited_hosts(change, name, sites, source)
+        plan += plan_inherited_hosts(change, name, sites, source)
     return Addition(entry, plan, own_store, wwid, dead_hosts)
 
 
-def _plan_inherited_hosts(
+def plan_inherited_hosts(
     change: CatalogChange, name: str, sites: Sequence[InspectedSite], source: InspectedSite
 ) -> Plan:
     """Return the exposure of the volume of ``source`` to the hosts of other volumes with its name."""

@@ -14,7 +14,6 @@ from storage_model.management.volumes import VOLUME_LIST, ListedVolume, VolumeLi
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
-from storage_model.snapshot import SnapshotKind
 from target.configuration.volumes import Pending, check_name
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, Site, handles, step
@@ -101,7 +100,7 @@ def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
     mode = Mode.LOCAL if pair is None else Mode.STRETCHED if pair.is_stretched else Mode.REPLICATED
     geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.thin, own.quorum
     records = array.snapshots.list_records(volume=own.name)
-    snapshots = [each for each in records if each.is_usable and each.kind is SnapshotKind.USER]
+    snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
     return VolumeFacts(
         VolumeSettings(*geometry, mode, *(() if pair is None else (pair.group, pair.fence.name.lower()))),
         location=str(volume.path or own.remote_url or "memory"),

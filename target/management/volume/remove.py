@@ -22,7 +22,6 @@ from storage_model.management.volumes import (
     VolumeSetRequest,
 )
 from storage_model.pair.states import PairRole
-from storage_model.snapshot import SnapshotKind
 from target.configuration.volumes import Pending, check_name
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.shared import HOSTS
@@ -315,7 +314,7 @@ async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
         context.array.volumes.require(request.name),
         context.array.snapshots.list_records(volume=request.name),
     )
-    if not any(each.is_usable and each.kind is SnapshotKind.USER for each in records):
+    if not any(each.is_usable and not each.kind.is_temporary for each in records):
         return Plan()
     await volume.check_responds()
     file = volume.backend.regular_file

@@ -176,12 +176,12 @@ def generate_certificate(serial: str) -> SiteCertificate:
     return _generate_self_signed("link", x509.UniformResourceIdentifier(ARRAY_URI_PREFIX + serial))
 
 
-def generate_witness_certificate(host: str) -> SiteCertificate:
-    """Generate a P-256 key, and a self-signed certificate for the built-in witness at this IP address or host name."""
+def generate_service_certificate(purpose: str, host: str) -> SiteCertificate:
+    """Generate a P-256 key, and a self-signed certificate for a witness or a vault at this IP address or host name."""
     from cryptography import x509
 
     address = peer_address(host)
-    return _generate_self_signed("witness", x509.DNSName(host) if address is None else x509.IPAddress(address))
+    return _generate_self_signed(purpose, x509.DNSName(host) if address is None else x509.IPAddress(address))
 
 
 def _generate_self_signed(purpose: str, subject: "GeneralName") -> SiteCertificate:

@@ -133,7 +133,7 @@ class ImageRestore:
         self._on_ended()
 
     async def _restore(self, number: int, replicas: dict[Replica, RestoreProgress]) -> None:
-        chains = {each: self._snapshots.get_snapshots(each.identity.volume_name) for each in replicas}
+        chains = {each: self._snapshots.open_for_restore(each.identity.volume_name) for each in replicas}
         for chain in chains.values():
             await chain.check_restore(number)
         for replica, chain in chains.items():

@@ -1,0 +1,142 @@
+"""The copy from one image to another, which sends only the regions whose digests differ. [C]
+
+Backups, their resumption, restores and promotions are all this one copy, and differ only in the images and in the
+regions that it compares.
+
+The *checksum* of a set of regions is the XOR of a hash of each region's number and digest, in which zeros do not count.
+The checksum of a volume can therefore be updated from the changed regions alone. It detects damage, not forgery.
+"""
+
+from asyncio import FIRST_COMPLETED, Semaphore, Task, create_task, gather, wait
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from hashlib import sha256
+from typing import NamedTuple
+
+from storage_model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
+from storage_model.pair.digests import DIGEST_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from target.backup.images import Image
+from target.replication.replica.throttle import Throttle
+
+MAX_BATCHES = 12
+"""The batches in progress, each of which needs one connection to the vault."""
+_MAX_SENDING_BATCHES = 8
+"""The other batches compare their digests meanwhile, so that the link does not idle during those round trips."""
+_MIN_SCAN_REGIONS = 1024
+"""A shorter run is hashed sooner than a round trip could show its holes."""
+
+
+class Checksums(NamedTuple):
+    """The checksums of the compared regions at the target, before and after a copy."""
+
+    old: int
+    new: int
+
+
+def format_checksum(checksum: int) -> str:
+    return f"{checksum:0{2 * DIGEST_BYTES}x}"
+
+
+def select_all(size_bytes: int) -> DirtyBitmap:
+    """Return all regions of a volume."""
+    return DirtyBitmap.from_ranges(size_bytes, [(0, size_bytes)])
+
+
+class Copier:
+    """The copies of one transfer, and their progress. The methods raise the errors of the images."""
+
+    def __init__(self, throttle: Throttle | None = None) -> None:
+        self._throttle = throttle or Throttle()
+        self._sending = Semaphore(_MAX_SENDING_BATCHES)
+        self.total_bytes = 0
+        """The size of all regions to compare, which the owner sets."""
+        self.done_bytes = 0
+
+    async def copy(self, source: Image, target: Image, regions: DirtyBitmap) -> Checksums:
+        """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile."""
+        old = new = 0
+
+        async def copy_batch(batch: list[int]) -> None:
+            nonlocal old, new
+            present, wanted = await target.hash(batch), await source.hash(batch)
+            old, new = old ^ _combine(present), new ^ _combine(wanted)
+            if zeros := [each for each in batch if each in present and each not in wanted]:
+                await target.write(zeros, None)
+            if changed := [each for each in batch if each in wanted and wanted[each] != present.get(each)]:
+                async with self._sending:
+                    await self._throttle.acquire(len(changed) * REGION_BYTES)
+                    await target.write(changed, await source.read(changed))
+
+        await self._run_batches(copy_batch, (source, target), regions)
+        return Checksums(old, new)
+
+    async def compute_checksum(self, image: Image, regions: DirtyBitmap) -> int:
+        checksum = 0
+
+        async def add_batch(batch: list[int]) -> None:
+            nonlocal checksum
+            digests = await image.hash(batch)
+            checksum ^= _combine(digests)
+
+        await self._run_batches(add_batch, (image,), regions)
+        return checksum
+
+    async def _run_batches(
+        self, work: Callable[[list[int]], Coroutine[None, None, None]], images: Sequence[Image], regions: DirtyBitmap
+    ) -> None:
+        """Run ``work`` on several batches at a time. The first error cancels the others."""
+        running: dict[Task[None], int] = {}  # with the number of regions
+
+        async def wait_for_any() -> None:
+            await wait(running, return_when=FIRST_COMPLETED)
+            for task in [each for each in running if each.done()]:
+                task.result()
+                self.done_bytes += running.pop(task) * REGION_BYTES
+
+        try:
+            async for batch in self._list_batches(images, regions):
+                running[create_task(work(batch))] = len(batch)
+                if len(running) == MAX_BATCHES:
+                    await wait_for_any()
+            while running:
+                await wait_for_any()
+        finally:
+            for task in running:
+                task.cancel()
+            await gather(*running, return_exceptions=True)
+
+    async def _list_batches(self, images: Sequence[Image], regions: DirtyBitmap) -> AsyncIterator[list[int]]:
+        """Yield ``regions`` in batches, without the long holes that all ``images`` have."""
+        batch, run = list[int](), range(0)
+        while run := regions.next_run(run.stop, MAX_SCAN_REGIONS):
+            mapped = run if len(run) < _MIN_SCAN_REGIONS else await _find_data(images, run)
+            self.done_bytes += (len(run) - len(mapped)) * REGION_BYTES
+            for region in mapped:
+                batch.append(region)
+                if len(batch) == BATCH_REGIONS:
+                    yield batch
+                    batch = []
+        if batch:
+            yield batch
+
+
+async def measure_data(image: Image, size_bytes: int) -> int:
+    """Return an upper limit for the bytes of ``image`` that are not holes."""
+    regions = range(DirtyBitmap(size_bytes).region_count)
+    runs = (regions[first : first + MAX_SCAN_REGIONS] for first in regions[::MAX_SCAN_REGIONS])
+    return REGION_BYTES * sum([len(await _find_data([image], run)) for run in runs])
+
+
+async def _find_data(images: Sequence[Image], run: range) -> DirtyBitmap:
+    mapped = DirtyBitmap(run.stop * REGION_BYTES)
+    for image in images:
+        for first, end in await image.scan(run):
+            mapped.set_range(range(max(first, run.start), min(end, run.stop)))
+    return mapped
+
+
+def _combine(digests: Mapping[int, bytes]) -> int:
+    checksum = 0
+    for region, digest in digests.items():
+        checksum ^= int.from_bytes(sha256(region.to_bytes(8) + digest).digest()[:DIGEST_BYTES])
+    return checksum

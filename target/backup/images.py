@@ -1,0 +1,157 @@
+"""Images: volumes, snapshots and recovery points behind one interface, which addresses whole regions. [C]"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from storage_model.backup.protocol import (
+    HASH,
+    READ,
+    SCAN,
+    WRITE,
+    RegionsRequest,
+    ScanRequest,
+    VaultAccess,
+    WriteRequest,
+)
+from storage_model.pair.digests import compute_digests
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.volume import Buffer, Extent, Volume
+from target.runtime.background_tasks import gather_all
+from target.snapshots.chain import SnapshotChain
+from target.snapshots.interfaces import VolumeSnapshots
+from target.snapshots.side_file import count_regions, list_runs
+
+_MIN_DATA_REGIONS = 16
+"""The regions that a scan skips once it has found data, which limits its time on a fragmented file."""
+
+
+class Image(Protocol):
+    """Data that reads as zeros beyond its end. ``regions`` ascend. The methods raise VolumeError or UserError."""
+
+    async def scan(self, regions: range) -> list[tuple[int, int]]:
+        """Return the first and the end region of runs, outside which ``regions`` are holes."""
+        ...
+
+    async def hash(self, regions: list[int]) -> dict[int, bytes]:
+        """Return the digests of those ``regions`` that are not all zeros."""
+        ...
+
+    async def read(self, regions: list[int]) -> bytes: ...
+
+    async def write(self, regions: list[int], data: bytes | None) -> None:
+        """Write ``data`` to ``regions``, or deallocate them if it is None."""
+        ...
+
+
+@dataclass(frozen=True)
+class _LocalImage(ABC):
+    size_bytes: int
+
+    @abstractmethod
+    async def _read(self, offset_bytes: int, length_bytes: int) -> Buffer: ...
+
+    @abstractmethod
+    async def _block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]: ...
+
+    async def scan(self, regions: range) -> list[tuple[int, int]]:
+        runs, first, stop = list[tuple[int, int]](), regions.start, min(regions.stop, count_regions(self.size_bytes))
+        step = _MIN_DATA_REGIONS  # it grows with the extents, because a store would list all short ones in a long range
+        while first < stop:
+            extent, *_ = await self._block_status(*self._locate(range(first, min(first + step, stop))))
+            end = first + extent.length_bytes // REGION_BYTES
+            if extent.is_mapped or end == first:
+                end = min(max(end, first + _MIN_DATA_REGIONS), stop)
+                runs.append((runs.pop()[0] if runs and runs[-1][1] == first else first, end))
+            first, step = end, 16 * (end - first)
+        return runs
+
+    async def hash(self, regions: list[int]) -> dict[int, bytes]:
+        digests = compute_digests((await self._read_runs(regions)).items(), REGION_BYTES)
+        return {offset // REGION_BYTES: digest for offset, digest in digests.items()}
+
+    async def read(self, regions: list[int]) -> bytes:
+        return b"".join((await self._read_runs(regions)).values())
+
+    async def _read_runs(self, regions: list[int]) -> dict[int, Buffer]:
+        """Return the data of each run of adjacent regions, by ascending byte offset. The runs are read in parallel."""
+
+        async def read(run: range) -> None:
+            (offset, length), whole = self._locate(run), len(run) * REGION_BYTES
+            data = await self._read(offset, length) if length else b""
+            found[offset] = data if length == whole else bytes(data).ljust(whole, b"\0")
+
+        runs = list(list_runs(regions))
+        found: dict[int, Buffer] = {run.start * REGION_BYTES: b"" for run in runs}
+        await gather_all(map(read, runs))
+        return found
+
+    def _locate(self, run: range) -> tuple[int, int]:
+        """Return the offset and the length in bytes of the part of ``run`` that is inside the image."""
+        offset = run.start * REGION_BYTES
+        return offset, max(0, min(len(run) * REGION_BYTES, self.size_bytes - offset))
+
+
+@dataclass(frozen=True)
+class VolumeImage(_LocalImage):
+    """The ``Image`` of a volume that no host uses."""
+
+    volume: Volume
+
+    async def _read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return await self.volume.read(offset_bytes, length_bytes)
+
+    async def _block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        return await self.volume.block_status(offset_bytes, length_bytes)
+
+    async def write(self, regions: list[int], data: bytes | None) -> None:
+        """Start all runs at once, so that their copies to a snapshot share the flushes."""
+        changes, rest = [], memoryview(data or b"")
+        for offset, length in map(self._locate, list_runs(regions)):
+            changes.append(self.volume.write(offset, rest[:length]) if data else self.volume.unmap(offset, length))
+            rest = rest[length:]
+        await gather_all(changes)
+
+
+@dataclass(frozen=True)
+class SnapshotImage(_LocalImage):
+    """The ``Image`` of the snapshot ``number``. Only a snapshot of the kind TRANSFER can be written."""
+
+    chain: VolumeSnapshots
+    number: int
+
+    async def _read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return await self.chain.read(self.number, offset_bytes, length_bytes)
+
+    async def _block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        return await self.chain.block_status(self.number, offset_bytes, length_bytes)
+
+    async def write(self, regions: list[int], data: bytes | None) -> None:
+        assert isinstance(self.chain, SnapshotChain), "RBD volumes have no backups"
+        view = memoryview(data or bytes(len(regions) * REGION_BYTES))
+        pieces = {region: view[index * REGION_BYTES :][:REGION_BYTES] for index, region in enumerate(regions)}
+        await asyncio.shield(self.chain.overwrite(self.number, pieces))  # it also writes to an older snapshot's file
+
+
+@dataclass(frozen=True, slots=True)
+class VaultImage:
+    """The ``Image`` of one volume of a recovery point of ``name``, or of its running transfer."""
+
+    vault: VaultAccess
+    name: str
+    id: str
+    volume: str
+
+    async def scan(self, regions: range) -> list[tuple[int, int]]:
+        return await self.vault.call(SCAN, ScanRequest(self.name, self.id, self.volume, regions.start, len(regions)))
+
+    async def hash(self, regions: list[int]) -> dict[int, bytes]:
+        return await self.vault.call(HASH, RegionsRequest(self.name, self.id, self.volume, regions))
+
+    async def read(self, regions: list[int]) -> bytes:
+        return await self.vault.call(READ, RegionsRequest(self.name, self.id, self.volume, regions))
+
+    async def write(self, regions: list[int], data: bytes | None) -> None:
+        await self.vault.call(WRITE, WriteRequest(self.name, self.id, self.volume, regions, data))

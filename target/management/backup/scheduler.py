@@ -1,0 +1,353 @@
+"""The scheduler, which takes the snapshots and makes the backups that the catalog lists. [IO]
+
+Both sites follow every schedule, but only the primary site of its volumes is *active*, so a failover moves the work
+without any coordination. Work is due if the newest snapshot or recovery point is not from the current period. Missed
+periods and a jump of the clock in either direction therefore cause exactly one run.
+"""
+
+import asyncio
+import logging
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from storage_model.backup.periods import find_period
+from storage_model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
+from storage_model.errors import PairvolError, UserError
+from storage_model.management.backup import ScheduleKind, ScheduleStatus
+from storage_model.management.catalog import BackupSchedule, Schedule, SnapshotSchedule
+from storage_model.management.snapshot import SnapshotInfo
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import PairRole
+from storage_model.snapshot import SnapshotKind, SnapshotState
+from storage_model.volume import VolumeError
+from target.array.array import Array
+from target.array.reload import Reloader
+from target.array.served_volume import ServedVolume, make_throttle
+from target.array.snapshots.operations import check_consistent, take_snapshot
+from target.backup.copier import Copier
+from target.backup.transfer import Upload
+from target.management.backup.transport import VaultClient
+from target.management.backup.vault_service import VaultService
+from target.management.catalog.shared import SharedCatalog
+from target.management.setup.token import VaultToken
+from target.management.setup.vault_settings import load_settings
+from target.replication.data_path.host_access import AccessCase, classify_access
+from target.runtime.background_tasks import RunningTasks
+
+log = logging.getLogger("pairvol.backup")
+
+TICK_SECONDS = 1.0
+MAX_RETRY_SECONDS = 60.0
+"""After each failure, the pause before the next attempt doubles from one tick up to this, or to the interval."""
+REFRESH_SECONDS = 60.0
+"""How often the inactive site checks the results of the active one."""
+MAX_TRANSFERS_PER_VAULT = 4
+SCHEDULED_PREFIX = "auto-"
+
+ListSnapshots: TypeAlias = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
+"""A function that returns the snapshots of a volume or group at both sites, as far as they are reachable."""
+_ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
+_JobT = TypeVar("_JobT", bound="_Job[Any]")
+
+
+def index_members(array: Array) -> dict[str, list[ServedVolume]]:
+    """Return the served volumes of each group, pair and volume, in an order that both sites share."""
+    singles, groups = dict[str, list[ServedVolume]](), dict[str, list[ServedVolume]]()
+    for volume in sorted(array.volumes.values(), key=_name_at_both_sites):
+        if volume.config.pending is None:
+            singles[volume.name] = singles[_name_at_both_sites(volume)] = [volume]
+            # A volume that is still joining its group may have its only complete data at the other site.
+            if volume.control is not None and volume.control.replica.is_member:
+                groups.setdefault(volume.control.group_name, []).append(volume)
+    return singles | groups
+
+
+def list_members(array: Array, name: str) -> list[ServedVolume]:
+    """Return one entry of :func:`index_members`. Raises UserError."""
+    if (members := index_members(array).get(name)) is None:
+        raise UserError(f"{array.config.site_name} serves no volume or group {name}", fix="see pairvol volume list")
+    return members
+
+
+def _name_at_both_sites(volume: ServedVolume) -> str:
+    return volume.name if volume.pair is None else volume.pair.config.name
+
+
+def describe_source(volume: ServedVolume) -> VolumeShape:
+    """Return a volume as both sites name it to the vault. Raises UserError if it cannot be backed up."""
+    if volume.config.encrypted or volume.config.rbd:
+        reason = "its key never leaves this site" if volume.config.encrypted else "other gateways can write to it"
+        raise UserError(
+            f"volume {volume.name} cannot be sent to a vault, because {reason}",
+            fix="copy it from a host, with pairvol snapshot export",
+        )
+    return VolumeShape(_name_at_both_sites(volume), volume.unit.volume.size_bytes, volume.config.block_length)
+
+
+class _Job(ABC, Generic[_ScheduleT]):
+    """The work for one ``schedule`` at this site. At most one attempt runs at a time."""
+
+    kind: ScheduleKind
+
+    def __init__(self, array: Array, tasks: RunningTasks, name: str, schedule: _ScheduleT) -> None:
+        self._array, self._tasks, self.name, self.schedule = array, tasks, name, schedule
+        self._status = ScheduleStatus(self.kind, name, schedule.every_seconds, time.time(), is_active=False)
+        self._attempt: asyncio.Task[None] | None = None
+        self._error: UserError | None = None
+        self._done_period: int | None = None
+        self._pause_seconds = self._paused_until = 0.0  # monotonic
+
+    @abstractmethod
+    async def _work(self) -> None:
+        """Update ``newest_at`` and, if :meth:`_is_due`, do the work. Raises UserError or VolumeError."""
+
+    def tick(self, members: Sequence[ServedVolume]) -> None:
+        """Follow a change of the primary site, and start an attempt if one is due."""
+        if (is_active := self._is_active(members)) != self._status.is_active:
+            self.cancel()  # a resync must not find the snapshot of a transfer
+            self._status = replace(self._status, is_active=is_active)
+            self._done_period, self._paused_until, self._error = None, 0.0, None
+        is_wanted = not is_active or self._done_period != self._find_period(time.time())
+        if is_wanted and time.monotonic() >= self._paused_until and not self._is_running:
+            _ = self._start()
+
+    def cancel(self) -> None:
+        if self._attempt is not None and not self._attempt.cancelling():
+            self._attempt.cancel()
+
+    @property
+    def status(self) -> ScheduleStatus:
+        return replace(self._status, problem=str(self._error or ""))
+
+    @property
+    def _is_running(self) -> bool:
+        return self._attempt is not None and not self._attempt.done()
+
+    def _is_active(self, members: Sequence[ServedVolume]) -> bool:
+        control, array = members[0].control if members else None, self._array
+        if control is None or control.replica.role is PairRole.SMPL:
+            return self.schedule.site == array.config.serial or array.peer is None
+        is_primary = classify_access(control.replica) in (AccessCase.P_VOL, AccessCase.P_VOL_FENCE_LEVEL)
+        return is_primary and members[0].unit.offline is None
+
+    def _find_period(self, unix_time: float) -> int:
+        return find_period(unix_time, self.schedule.every_seconds)
+
+    def _is_due(self) -> bool:
+        newest_at = self._status.newest_at
+        is_current = newest_at is not None and self._find_period(newest_at) == self._find_period(time.time())
+        return self._status.is_active and not is_current
+
+    def _start(self) -> asyncio.Task[None]:
+        self._attempt = asyncio.create_task(self._run())
+        self._tasks.add(self._attempt)
+        return self._attempt
+
+    async def _run(self) -> None:
+        period, every_seconds = self._find_period(time.time()), self.schedule.every_seconds
+        try:
+            await self._work()
+        except Exception as error:  # a bug must not end the schedule
+            self._on_failed(error)
+            self._pause_seconds = min(2 * self._pause_seconds or TICK_SECONDS, MAX_RETRY_SECONDS, every_seconds)
+        else:
+            if self._error is not None:
+                log.info("%s schedule of %s: failing -> working", self.kind, self.name)
+            self._error, self._done_period = None, period
+            self._pause_seconds = 0 if self._status.is_active else min(REFRESH_SECONDS, every_seconds / 4)
+        self._paused_until = time.monotonic() + self._pause_seconds
+
+    def _on_failed(self, error: Exception) -> None:
+        if not isinstance(error, PairvolError | VolumeError | OSError):
+            log.debug("%s schedule of %s", self.kind, self.name, exc_info=error)
+            error = UserError(f"internal error: {type(error).__name__}: {error}", fix="report this bug")
+        if str(error) != str(self._error):
+            log.warning("%s schedule of %s: failed, and is retried: %s", self.kind, self.name, error)
+        self._error = UserError.of(error)
+
+
+class _SnapshotJob(_Job[SnapshotSchedule]):
+    kind = ScheduleKind.SNAPSHOT
+
+    def __init__(
+        self, array: Array, tasks: RunningTasks, name: str, schedule: SnapshotSchedule, list_snapshots: ListSnapshots
+    ) -> None:
+        super().__init__(array, tasks, name, schedule)
+        self._status = replace(self._status, keep=schedule.keep)
+        self._list_snapshots = list_snapshots
+
+    async def _work(self) -> None:
+        array, peer_times = self._array, await self._list_peer_times()
+        await self._expire(peer_times)  # first, because the new snapshot may need the space
+        if self._is_due():
+            members = list_members(array, self.name)
+            for volume in members:
+                await volume.check_responds()
+            label = array.snapshots.name_after_time(SCHEDULED_PREFIX, time.time(), self.name)
+            await take_snapshot(array, [each.name for each in members], self.name, label, SnapshotKind.SCHEDULED)
+            await self._expire(peer_times)
+
+    async def _list_peer_times(self) -> list[float]:
+        """Return the times of the active peer's snapshots, which replace those that this site took before."""
+        listed: Sequence[SnapshotInfo] = ()
+        with suppress(UserError):  # the volume is local to the peer
+            listed = () if self._status.is_active else await self._list_snapshots(self.name)
+        wanted = self._array.config.peer_site_name, self.name, SnapshotKind.SCHEDULED.value, SnapshotState.VALID.value
+        return [each.created_at for each in listed if (each.site, each.name, each.kind, each.state) == wanted]
+
+    async def _expire(self, peer_times: Sequence[float]) -> None:
+        """Delete each snapshot of the schedule that has ``keep`` valid successors, unless it is in use."""
+        snapshots, times = self._array.snapshots, list[float]()
+        for records in reversed(snapshots.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])):
+            successors = len(times) + sum(each > records[0].created_at for each in peer_times)
+            is_valid = all(each.is_usable for each in records)
+            is_in_use = records[0].number in self._array.restores.running or any(
+                each.restore or each.export for each in records
+            )
+            if successors >= (self.schedule.keep if is_valid else 1) and not is_in_use:
+                await snapshots.delete(records[0].number)
+            elif is_valid:
+                times.append(records[0].created_at)
+        self._status = replace(self._status, newest_at=max((*times[:1], *peer_times), default=None))
+
+
+class BackupJob(_Job[BackupSchedule]):
+    """The backups of one group. ``slots`` limits the transfers to its vault."""
+
+    kind = ScheduleKind.BACKUP
+
+    def __init__(
+        self, array: Array, tasks: RunningTasks, name: str, schedule: BackupSchedule, slots: asyncio.Semaphore
+    ) -> None:
+        super().__init__(array, tasks, name, schedule)
+        self._status = replace(self._status, vault=schedule.vault)
+        self.slots = slots
+        self._copier: Copier | None = None
+        self._is_requested = False
+        self._newest: RecoveryPoint | None = None
+
+    @property
+    def status(self) -> ScheduleStatus:
+        status, copier = super().status, self._copier
+        return replace(status, done_bytes=copier.done_bytes, total_bytes=copier.total_bytes) if copier else status
+
+    async def run_now(self) -> RecoveryPoint:
+        """Wait for a running transfer, and then add a recovery point. Raises UserError."""
+        interrupted = UserError(
+            f"the backup of {self.name} was interrupted by a failover or a change", fix="see pairvol backup list"
+        )
+        while self._attempt is not None and self._is_running:
+            await asyncio.wait([attempt := self._attempt])
+            if attempt.cancelled():
+                raise interrupted
+        self._is_requested, self._newest = True, None
+        await asyncio.wait([self._start()])
+        if self._newest is None:
+            raise self._error or interrupted
+        return self._newest
+
+    async def _work(self) -> None:
+        is_requested, self._is_requested = self._is_requested, False
+        with VaultClient(VaultToken.decode(self.schedule.token), self.schedule.vault) as vault:
+            inventory = await vault.call(LIST, ListRequest(self.name))
+            ages = [inventory.now - each.created_at for each in inventory.points if not each.problem]
+            self._status = replace(self._status, newest_at=time.time() - ages[-1] if ages else None)
+        if is_requested or self._is_due():
+            async with self.slots:
+                with vault:
+                    await self._transfer(vault)
+
+    async def _transfer(self, vault: VaultClient) -> None:
+        array, schedule, started_at = self._array, self.schedule, time.time()
+        for volume in list_members(array, self.name):
+            await volume.check_responds()
+        self._copier = copier = Copier(make_throttle(schedule.bytes_per_second))
+        site = array.config.site_name
+        upload = Upload(array.snapshots, vault, copier, self.name, site, schedule.every_seconds, self._list_volumes)
+        try:
+            self._newest = point = await upload.run(time.monotonic())
+        finally:
+            self._copier = None
+        self._status = replace(self._status, newest_at=started_at)
+        log.info(
+            "backup %s: recovery point %s is at %s; sent %s",
+            self.name,
+            point.point,
+            schedule.vault,
+            format_bytes(point.sent_bytes),
+        )
+
+    def _list_volumes(self) -> dict[str, VolumeShape]:
+        members = list_members(self._array, self.name)
+        if not self._is_active(members):
+            raise UserError(f"this is no longer the primary site of {self.name}", fix="see pairvol status")
+        check_consistent(self._array, [each.name for each in members])
+        return {each.name: describe_source(each) for each in members}
+
+
+class Scheduler:
+    """The schedules of an array, and its ``vault_service`` if it is a vault. The constructor raises UserError."""
+
+    def __init__(self, array: Array, reloader: Reloader, catalog: SharedCatalog, list_snapshots: ListSnapshots) -> None:
+        self._array = array
+        self._catalog = catalog
+        self._list_snapshots = list_snapshots
+        self._tasks = RunningTasks()
+        self.snapshots: dict[str, _SnapshotJob] = {}
+        self.backups: dict[str, BackupJob] = {}
+        settings = load_settings(reloader.drop_ins.store)
+        self.vault_service = None if settings is None else VaultService(array, reloader, settings)
+
+    async def start(self) -> None:
+        """Listen as a vault, and start to follow the schedules. Raises UserError."""
+        if self.vault_service is not None:
+            await self.vault_service.start()
+        self._tasks.add(asyncio.create_task(self._run()))
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+        if self.vault_service is not None:
+            await self.vault_service.stop()
+
+    async def _run(self) -> None:
+        while True:
+            self.update()
+            await asyncio.sleep(TICK_SECONDS - time.time() % TICK_SECONDS)
+
+    def update(self) -> tuple[ScheduleStatus, ...]:
+        """Make the jobs match the catalog, start those that are due, and publish and return their states."""
+        array, catalog = self._array, self._catalog.version.catalog
+        for name in self.backups.keys() - catalog.backups.keys():
+            for volume in index_members(array).get(name, ()):
+                volume.filter.set_tracker(None)
+        _match_jobs(self.snapshots, catalog.schedules, self._make_snapshot_job)
+        _match_jobs(self.backups, catalog.backups, self._make_backup_job)
+        jobs: list[_Job[Any]] = [*self.snapshots.values(), *self.backups.values()]
+        members = index_members(array) if jobs else {}
+        for job in jobs:
+            job.tick(members.get(job.name, ()))
+        statuses = (job.status for job in jobs)
+        array.remote.schedules = (*statuses, *(self.vault_service.list_statuses() if self.vault_service else ()))
+        return array.remote.schedules
+
+    def _make_snapshot_job(self, name: str, schedule: SnapshotSchedule) -> _SnapshotJob:
+        return _SnapshotJob(self._array, self._tasks, name, schedule, self._list_snapshots)
+
+    def _make_backup_job(self, name: str, schedule: BackupSchedule) -> BackupJob:
+        shared = (job.slots for job in self.backups.values() if job.schedule.token == schedule.token)
+        slots = next(shared, asyncio.Semaphore(MAX_TRANSFERS_PER_VAULT))
+        return BackupJob(self._array, self._tasks, name, schedule, slots)
+
+
+def _match_jobs(
+    jobs: dict[str, _JobT], schedules: Mapping[str, _ScheduleT], make_job: Callable[[str, _ScheduleT], _JobT]
+) -> None:
+    for name in [name for name, job in jobs.items() if job.schedule != schedules.get(name)]:
+        jobs.pop(name).cancel()
+    for name, schedule in schedules.items():
+        if name not in jobs:
+            jobs[name] = make_job(name, schedule)

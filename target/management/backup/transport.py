@@ -1,0 +1,251 @@
+"""The connection to a vault: length-prefixed MessagePack frames over TLS 1.3, one request at a time. [IO]
+
+The client checks the certificate against the fingerprint in its token. Its first frame then has the protocol version
+and the token's secret. A transfer uses several connections, so one TCP window does not limit it on a long link.
+"""
+
+import asyncio
+import hmac
+import logging
+import ssl
+from collections.abc import Mapping
+from typing import Any, Self, TypeVar
+
+from msgspec import Raw, msgpack
+
+from storage_model.backup.protocol import BATCH_REGIONS, HASH, LIST, READ, SCAN, WRITE, Done
+from storage_model.errors import UserError, fix_for_listening
+from storage_model.management.command import CommandSpec, RequestT, ResultT
+from storage_model.management.events import make_printable
+from storage_model.options.address import Address
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.process.connection_limits import EvictingPool
+from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
+from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, get_remote_host, listen
+from storage_model.protocol.management import Failure
+from storage_model.volume import VolumeError
+from target.backup.vault import Vault
+from target.management.setup.exchange import client_context, describe_network_error
+from target.management.setup.token import VaultToken, certificate_fingerprint
+from target.runtime.background_tasks import RunningTasks
+
+log = logging.getLogger("pairvol.backup")
+
+PROTOCOL_VERSION = 1
+CONNECT_TIMEOUT_SECONDS = 5.0
+LIST_TIMEOUT_SECONDS = 15.0
+REQUEST_TIMEOUT_SECONDS = 300.0
+"""The batches in flight need about half of this time on a link of 1 Mbit/s."""
+RETRY_DELAYS_SECONDS = (0.1, 1.0, 2.0, 4.0, 8.0)
+"""The pauses between the attempts of a data request, which let a transfer outlast a short loss of the link."""
+MAX_CLIENTS = 256
+_MAX_HELLO_BYTES = 256
+_MAX_REQUEST_BYTES = (BATCH_REGIONS + 1) * REGION_BYTES
+_MAX_REPLY_BYTES = 256 << 20
+_LENGTH_BYTES = 4
+_REPEATABLE = (SCAN, HASH, READ, WRITE)
+_TOKEN_FIX = "pairvol backup vault prints the current token there"  # noqa: S105 - advice
+
+_T = TypeVar("_T")
+
+
+class _Connection:
+    """A stream of frames. The methods raise OSError, EOFError, or ValueError for a malformed frame."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self.writer = reader, writer
+        self.abort = writer.transport.abort
+
+    async def send(self, value: object) -> None:
+        frame = bytearray(_LENGTH_BYTES)
+        msgpack.Encoder().encode_into(value, frame, _LENGTH_BYTES)
+        frame[:_LENGTH_BYTES] = (len(frame) - _LENGTH_BYTES).to_bytes(_LENGTH_BYTES)
+        self.writer.write(frame)
+        await self.writer.drain()
+
+    async def receive(self, kind: type[_T], max_bytes: int) -> _T:
+        if (length := int.from_bytes(await self._reader.readexactly(_LENGTH_BYTES))) > max_bytes:
+            raise ValueError("a frame is too long")
+        return _decode(await self._reader.readexactly(length), kind)
+
+    async def call(self, request: object, kind: type[_T]) -> _T:
+        """Send a request, and return its result. Raises the vault's UserError."""
+        await self.send(request)
+        failure, result = await self.receive(tuple[Failure | None, Raw], _MAX_REPLY_BYTES)
+        if failure is not None:
+            raise UserError(make_printable(failure.problem), fix=make_printable(failure.fix))
+        return _decode(result, kind)
+
+
+def _decode(data: bytes | Raw, kind: type[_T]) -> _T:
+    try:
+        return msgpack.decode(data, type=kind)
+    except RecursionError:
+        raise ValueError("a frame is nested too deeply") from None
+
+
+class VaultClient:
+    """The ``VaultAccess`` of the vault that has issued ``token``. A ``with`` block closes its connections."""
+
+    def __init__(self, token: VaultToken, site: str = "") -> None:
+        self._token = token
+        self._label = f"vault {site} ({token.address})" if site else f"vault {token.address}"
+        self._tls = client_context()
+        self._idle: list[_Connection] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._close_idle()
+
+    def _close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().abort()
+
+    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+        delays = iter(RETRY_DELAYS_SECONDS if spec.name in [each.name for each in _REPEATABLE] else ())
+        try:
+            async with asyncio.timeout(LIST_TIMEOUT_SECONDS if spec.name == LIST.name else REQUEST_TIMEOUT_SECONDS):
+                while True:
+                    try:
+                        return await self._attempt(spec, request)
+                    except (OSError, EOFError):
+                        self._close_idle()
+                        if (delay := next(delays, None)) is None:
+                            raise
+                        await asyncio.sleep(delay)
+        except UserError as error:
+            raise error.within(self._label) from None
+        except (OSError, EOFError, ValueError) as error:
+            raise UserError(
+                f"{self._label} does not answer: {describe_network_error(error)}",
+                fix="check that its array runs, and that this port is open",
+            ) from None
+
+    async def _attempt(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+        connection = self._idle.pop() if self._idle else await asyncio.wait_for(self._open(), CONNECT_TIMEOUT_SECONDS)
+        try:
+            result = await connection.call((spec.name, request), spec.result)
+        except BaseException:
+            connection.abort()
+            raise
+        self._idle.append(connection)
+        return result
+
+    async def _open(self) -> _Connection:
+        streams = await asyncio.open_connection(*self._token.address, ssl=self._tls, limit=_MAX_REQUEST_BYTES)
+        connection = _Connection(*streams)
+        try:
+            if (session := connection.writer.get_extra_info("ssl_object")) is None:
+                raise ConnectionResetError
+            if certificate_fingerprint(session.getpeercert(binary_form=True)) != self._token.fingerprint:
+                raise UserError("it has not issued this token", fix=_TOKEN_FIX)
+            await connection.call((PROTOCOL_VERSION, self._token.secret), Done)
+        except BaseException:
+            connection.abort()
+            raise
+        return connection
+
+
+class VaultServer:
+    """The listener of ``vault``. Unauthenticated clients have their own limit, and so cannot evict a transfer."""
+
+    def __init__(self, vault: Vault, tls: ssl.SSLContext, secret: bytes) -> None:
+        self._vault = vault
+        self._tls = tls
+        self._secret = secret
+        self._specs: Mapping[str, CommandSpec[Any, Any]] = {spec.name: spec for spec in vault.handlers}
+        self._listener: asyncio.Server | None = None
+        self._tasks = RunningTasks()
+        self._connections: set[_Connection] = set()
+        self._unauthenticated = EvictingPool[_Connection](*HTTP_CONNECTION_LIMITS)
+        self._authenticated = EvictingPool[_Connection](MAX_CLIENTS, MAX_CLIENTS)
+        self._refusals = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
+
+    async def start(self, address: Address) -> None:
+        """Listen at ``address``. Raises UserError."""
+
+        def new_protocol() -> asyncio.Protocol:
+            return asyncio.StreamReaderProtocol(asyncio.StreamReader(_MAX_REQUEST_BYTES), self._accept)
+
+        try:
+            self._listener = await listen(new_protocol, *address)
+        except OSError as error:
+            problem = f"vault: cannot listen on {address}: {error.strerror}"
+            raise UserError(problem, fix=fix_for_listening(error)) from None
+
+    async def stop(self) -> None:
+        if self._listener is not None:
+            self._listener.close()
+        self._disconnect_all()
+        await self._tasks.stop()
+
+    def set_secret(self, secret: bytes) -> None:
+        """Accept only ``secret`` from now on."""
+        if secret != self._secret:
+            self._secret = secret
+            self._disconnect_all()
+
+    def _disconnect_all(self) -> None:
+        for connection in self._connections:
+            connection.abort()
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._tasks) >= 2 * MAX_CLIENTS:  # the requests of evicted clients are waiting for a stalled disk
+            writer.transport.abort()
+            return
+        self._connections.add(connection := _Connection(reader, writer))
+        self._tasks.add(asyncio.create_task(self._serve(connection, get_remote_host(writer.transport))))
+
+    async def _serve(self, connection: _Connection, host: str) -> None:
+        try:
+            _admit(self._unauthenticated, host, connection)
+            async with asyncio.timeout(2 * CONNECT_TIMEOUT_SECONDS):
+                await self._authenticate(connection, host)
+            self._unauthenticated.discard(host, connection)
+            _admit(self._authenticated, host, connection)
+            while True:
+                name, request = await connection.receive(tuple[str, Raw], _MAX_REQUEST_BYTES)
+                await connection.send(await self._execute(name, request, host))
+        except (OSError, EOFError, ValueError) as error:
+            log.debug("vault: connection from %s ended: %s", host, describe_network_error(error))
+        finally:
+            connection.abort()
+            self._connections.remove(connection)
+            self._unauthenticated.discard(host, connection)
+            self._authenticated.discard(host, connection)
+
+    async def _authenticate(self, connection: _Connection, host: str) -> None:
+        try:
+            await connection.writer.start_tls(self._tls)
+        except AttributeError:  # asyncio's result if the connection is evicted during the handshake
+            raise ConnectionAbortedError from None
+        version, secret = await connection.receive(tuple[int, bytes], _MAX_HELLO_BYTES)
+        if not hmac.compare_digest(secret, self._secret):
+            error = UserError("the token has been revoked", fix=_TOKEN_FIX)
+        elif version != PROTOCOL_VERSION:
+            error = UserError(f"protocol {version} is not supported", fix="upgrade the vault")
+        else:
+            return await connection.send((None, Done()))
+        await connection.send(self._refuse(host, "login", error))
+        await connection.receive(bytes, 0)  # fails when the client has read the reply, and disconnects
+        raise ConnectionAbortedError
+
+    async def _execute(self, name: str, request: Raw, host: str) -> tuple[Failure | None, object]:
+        if (spec := self._specs.get(name)) is None:
+            return self._refuse(host, "request", UserError(f"{name[:20]!r} is unknown", fix="upgrade the vault"))
+        try:
+            return None, await self._vault.call(spec, _decode(request, spec.request))
+        except (UserError, VolumeError, OSError, ValueError) as error:
+            return self._refuse(host, name, UserError.of(error))
+
+    def _refuse(self, host: str, request: str, error: UserError) -> tuple[Failure, None]:
+        if self._refusals.should_log(host):
+            log.warning("vault: %s from %s refused: %s", request, host, make_printable(str(error)))
+        return Failure.of(error), None
+
+
+def _admit(pool: EvictingPool[_Connection], host: str, connection: _Connection) -> None:
+    if (evicted := pool.add(host, connection)) is not None:
+        evicted.abort()

@@ -1,0 +1,127 @@
+"""The vault of a running array: its listener, its settings and its volumes. [IO]"""
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Collection, Iterator
+from hashlib import sha256
+from itertools import count
+
+from storage_model.backup.periods import parse_retention
+from storage_model.backup.protocol import VolumeShape
+from storage_model.errors import UserError
+from storage_model.management.backup import ScheduleKind, ScheduleStatus
+from storage_model.management.catalog import VolumeSettings
+from storage_model.volume import SpaceExhausted
+from target.array.array import Array
+from target.array.reload import Reloader
+from target.backup.vault import Vault, describe_point
+from target.configuration.lun_history import first_free
+from target.configuration.volumes import Pending, check_name
+from target.management.backup.transport import VaultServer
+from target.management.catalog.volume_drop_in import VolumeDropIn
+from target.management.setup.exchange import server_context
+from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
+from target.state.drop_in_store import SECRETS_DIRECTORY
+
+log = logging.getLogger("pairvol.backup")
+
+_FIRST_LUN = 8192
+"""No host sees a vault volume, so it leaves the low LUNs to exports and promoted volumes."""
+
+
+class VaultService:
+    """The ``vault`` with its server. The constructor and the coroutines raise UserError."""
+
+    def __init__(self, array: Array, reloader: Reloader, settings: VaultSettings) -> None:
+        self.settings = settings
+        self._store = reloader.drop_ins.store
+        self._started_at = time.time()
+        volumes, retention = _VaultVolumes(array, reloader), parse_retention(settings.keep, "keep")
+        self.vault = Vault(
+            array.config.site_name, array.snapshots, volumes, retention, time.time, lambda: secrets.token_hex(16)
+        )
+        path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
+        try:
+            self._server = VaultServer(self.vault, server_context(path, path), settings.secret)
+        except OSError as error:
+            raise UserError(f"{path}: {error.strerror}", fix="restore it from a backup") from None
+
+    async def start(self) -> None:
+        await self._server.start(self.settings.token.address)
+        log.info("vault: listening at %s; keeping %s", self.settings.token.address, self.settings.keep)
+
+    async def stop(self) -> None:
+        await self._server.stop()
+        await self.vault.stop()
+
+    async def change(self, settings: VaultSettings) -> None:
+        """Store and apply a new retention or secret."""
+        await asyncio.to_thread(save_settings, self._store, settings)
+        self.settings, self.vault.retention = settings, parse_retention(settings.keep, "keep")
+        self._server.set_secret(settings.secret)
+        for name in self.vault.list_points():
+            await self.vault.expire(name)
+
+    def list_statuses(self) -> Iterator[ScheduleStatus]:
+        """Yield the state of each backup from which further recovery points are expected."""
+        for name, points in self.vault.list_points().items():
+            if every_seconds := points[-1][0][1].every_seconds:
+                intact = (each.created_at for each in map(describe_point, reversed(points)) if not each.problem)
+                yield ScheduleStatus(
+                    ScheduleKind.VAULT, name, every_seconds, self._started_at, newest_at=next(intact, None)
+                )
+
+
+class _VaultVolumes:
+    """The ``VaultStorage`` of an array. Its volumes are files in the state directory."""
+
+    def __init__(self, array: Array, reloader: Reloader) -> None:
+        self._array = array
+        self._reloader = reloader
+        self._lock = asyncio.Lock()  # so that two new volumes do not choose the same LUN
+
+    async def provide(self, name: str, shape: VolumeShape) -> str:
+        async with self._lock:
+            volume = next(each for each in self._list_candidates(name, shape.name) if _fits(each, name, shape))
+            if volume.config is None:
+                used = {each.lun for each in self._reloader.config.volumes}
+                used |= {each.lun for each in self._reloader.lun_history}
+                settings = VolumeSettings(first_free(used, _FIRST_LUN, _FIRST_LUN), shape.size_bytes, shape.block)
+                path = await volume.choose_file(settings, None, is_trusted=True)
+                await volume.create(settings, {"file": str(path), "backup": name}, is_hidden=False)
+            await self._array.volumes.require(volume.name).check_responds()
+            await volume.grow(shape.size_bytes)
+            return volume.name
+
+    def _list_candidates(self, name: str, volume: str) -> Iterator[VolumeDropIn]:
+        """Yield the possible vault volumes. A source volume that was replaced by a smaller one needs the next."""
+        for number in count():
+            suffix = sha256(f"{name}/{volume}/{number}".encode()).hexdigest()[:8]
+            yield VolumeDropIn(self._array, self._reloader, check_name(f"vault.{volume[:48]}.{suffix}", "volume"))
+
+    async def check_space(self, volume: str, length_bytes: int) -> None:
+        try:
+            if (files := self._array.volumes.require(volume).side_files) is not None:
+                await files.check_space(length_bytes)
+        except SpaceExhausted:
+            raise UserError(
+                "it has no space for the transfer, and its recovery points are intact",
+                fix="free space there, or keep fewer points with pairvol backup vault --keep",
+            ) from None
+
+    async def on_committed(self, name: str, volumes: Collection[str]) -> None:
+        await self._array.volumes.stamp(volumes)
+        for config in self._array.config.volumes:
+            if config.backup == name and not self._array.snapshots.list_records(volume=config.name):
+                volume = VolumeDropIn(self._array, self._reloader, config.name)
+                await volume.set_pending(Pending.REMOVE)
+                await volume.remove(should_erase=True)
+
+
+def _fits(volume: VolumeDropIn, backup: str, shape: VolumeShape) -> bool:
+    if (config := volume.config) is None:
+        return True
+    is_usable = config.backup == backup and config.pending is None
+    return is_usable and config.block_length == shape.block and (config.size_bytes or 0) <= shape.size_bytes
