@@ -4,7 +4,7 @@ import json
 import secrets
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict
 from pathlib import Path
@@ -15,7 +15,7 @@ from scripts.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 
-_INITIATOR = "iqn.2026-11.org.example:benchmark"
+INITIATOR = "iqn.2026-11.org.example:benchmark"
 _TGT_TARGET = "iqn.2026-11.org.example:tgt"
 _TIMEOUT_SECONDS = 300.0
 
@@ -34,6 +34,12 @@ async def output_of(*command: object) -> str:
     if completed.status:
         raise ProcessFailed(f"{' '.join(map(str, command))}: exit status {completed.status}: {completed.error.strip()}")
     return completed.output
+
+
+async def seconds_of(operation: Awaitable[object]) -> float:
+    started = time.perf_counter()
+    await operation
+    return time.perf_counter() - started
 
 
 class Programs:
@@ -68,7 +74,7 @@ class Programs:
     def _load_command(self, url: str, load: Load, seconds: float, count: int = 0) -> list[str]:
         options = asdict(load) | {"seconds": seconds, "count": count}
         program = self._directory / f"load-{url.partition(':')[0]}"
-        return [str(program), url, _INITIATOR, *(f"{name}={float(value)}" for name, value in options.items())]
+        return [str(program), url, INITIATOR, *(f"{name}={float(value)}" for name, value in options.items())]
 
     async def run(self, url: str, load: Load, *, seconds: float = _TIMEOUT_SECONDS, count: int = 0) -> Sample:
         """Apply ``load`` to an iSCSI or NBD volume for ``seconds`` or ``count`` commands. Raises ProcessFailed."""

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from scripts.benchmark.builds import Build
-from scripts.benchmark.programs import Programs, output_of
+from scripts.benchmark.programs import Programs, output_of, seconds_of
 from scripts.benchmark.rows import GIB, MIB, TIB, Load, format_size
 from scripts.benchmark.sites import TIMEOUT_SECONDS, MeasuredArray, Sites, is_ready
 from scripts.harness.configuration import PairSpec
@@ -89,12 +89,6 @@ class Setup:
             raise ProcessFailed(f"pairvol {' '.join(arguments)}: exit status {completed.status}: {completed.error}")
 
 
-async def _time(operation: Awaitable[object]) -> float:
-    started = time.perf_counter()
-    await operation
-    return time.perf_counter() - started
-
-
 async def volumes(setup: Setup) -> Figures:
     """Measure many volumes: while idle, for one pair command, and when a killed array returns."""
     async with setup.sites([128 * MIB]) as sites:
@@ -125,7 +119,7 @@ async def _idle_share(array: MeasuredArray, seconds: float) -> float:
     """Return the share of a core that the array uses over ``seconds``."""
     await asyncio.sleep(seconds)  # the work that follows the creation of pairs is not idle time
     before = array.cpu_seconds()
-    elapsed = await _time(asyncio.sleep(seconds))
+    elapsed = await seconds_of(asyncio.sleep(seconds))
     return (array.cpu_seconds() - before) / elapsed
 
 
@@ -134,7 +128,9 @@ async def _command_cpu_seconds(setup: Setup, array: MeasuredArray, idle_share: f
     samples = []
     for _ in range(5):
         before = array.cpu_seconds()
-        elapsed = await _time(setup.cli(array, "cci", "pairvolchk", "v0", "-ss", expected_status=_VOLCHK_P_VOL_IN_PAIR))
+        elapsed = await seconds_of(
+            setup.cli(array, "cci", "pairvolchk", "v0", "-ss", expected_status=_VOLCHK_P_VOL_IN_PAIR)
+        )
         samples.append(array.cpu_seconds() - before - idle_share * elapsed)
     return max(0, median(samples))
 
@@ -207,8 +203,8 @@ async def verify(setup: Setup) -> Figures:
     async with setup.sites([data, empty], is_distant=True) as sites:
         await setup.programs.sweep(sites.a.url(0), data, is_write=True)
         await output_of("sync", "--file-system", sites.a.state)
-        copy_seconds = await _time(sites.a.send(PairOut.CREATE, 0))
-        copy_seconds += await _time(sites.a.until(lambda status: status.state is PairState.PAIR, [0]))
+        copy_seconds = await seconds_of(sites.a.send(PairOut.CREATE, 0))
+        copy_seconds += await seconds_of(sites.a.until(lambda status: status.state is PairState.PAIR, [0]))
         await sites.a.create_without_copy([1])
         await sites.until(is_ready)
         limit = max(setup.seconds, _VERIFY_LIMIT_SECONDS * setup.size)
@@ -260,7 +256,7 @@ async def zeroing(setup: Setup) -> Figures:
 
     async def time_qemu_io(url: str, command: str, length: int) -> Figure:
         pieces = (f"--cmd={command} {offset} {min(GIB, length - offset)}" for offset in range(0, length, GIB))
-        return Figure(await _time(output_of("qemu-io", "--format=raw", "--discard=unmap", *pieces, url)), "s")
+        return Figure(await seconds_of(output_of("qemu-io", "--format=raw", "--discard=unmap", *pieces, url)), "s")
 
     async with setup.sites([unmapped]) as sites:
         await sites.create_pairs()
