@@ -1,5 +1,6 @@
 """The persisted description of a snapshot."""
 
+from collections.abc import Sequence
 from enum import Enum
 
 from storage_model.errors import UserError
@@ -155,3 +156,14 @@ class SnapshotRecord(Stored, frozen=True):
     def is_restore_failed(self) -> bool:
         """True if the snapshot became INVALID while it was RESTORING."""
         return self.state is SnapshotState.INVALID and self.restore is not None
+
+
+def find_problem(records: Sequence[SnapshotRecord]) -> str:
+    """Return the reason why the snapshot or recovery point that consists of ``records`` cannot be restored, or ""."""
+    for each in records:
+        if each.point is not None and (each.problem or each.point.is_damaged):
+            return f"volume {each.point.volume}: {each.problem or 'wrong checksum'}"
+        if each.problem:
+            return each.problem
+    origin = records[0].point
+    return "one of its volumes was removed at the vault" if origin and len(records) < origin.volume_count else ""

@@ -52,6 +52,8 @@ class Inventory(Message, frozen=True):
     site: _Name
     now: float
     points: tuple[RecoveryPoint, ...]
+    every_seconds: Unsigned = 0
+    """The interval after which the vault expects a successor to the last of ``points``, or 0."""
 
 
 class ListRequest(Request, frozen=True):

@@ -8,6 +8,7 @@ from storage_model.health.headline import add_headline, find_start
 from storage_model.health.host_findings import check_hosts
 from storage_model.health.pair_findings import check_pair, check_protection
 from storage_model.health.report import Finding, Health, Kind, SiteSummary, VolumeSummary, list_names
+from storage_model.health.schedule_findings import check_schedules, summarize_schedules
 from storage_model.health.service_findings import check_disks, check_service
 from storage_model.health.site_findings import (
     check_certificates,
@@ -38,7 +39,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     sites = [local] if peer is None else [local, peer]
     views = _build_views(local, peer, pairs)
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
-    found += (*check_overridden(local), *check_versions(local))
+    found += (*check_overridden(local), *check_versions(local), *check_schedules(sites, now))
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     found += _merge(check_hosts(views, local, peer))
@@ -48,7 +49,10 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
     health = Health(
-        findings=tuple(findings), sites=_summarize_sites(local, peer), volumes=tuple(map(_summarize_volume, views))
+        findings=tuple(findings),
+        sites=_summarize_sites(local, peer),
+        volumes=tuple(map(_summarize_volume, views)),
+        schedules=tuple(summarize_schedules(sites, now)),
     )
     return add_headline(health)
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from enum import StrEnum
 
 from storage_model.formats import Message
+from storage_model.management.backup import ScheduleStatus
 from storage_model.release import Release
 from storage_model.site_names import name_site
 
@@ -198,7 +199,7 @@ class CertificateFacts(Message, frozen=True):
 
 
 class SnapshotFacts(Message, frozen=True):
-    """A snapshot or resync image of ``scope``, which is a volume, pair or group."""
+    """A snapshot, resync image or recovery point of ``scope``, which is a volume, pair or group."""
 
     scope: str
     name: str
@@ -214,6 +215,7 @@ class SnapshotFacts(Message, frozen=True):
     is_restore_failed: bool = False
     """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
     volumes: tuple[str, ...] = ()
+    is_recovery_point: bool = False
 
 
 def name_volume(name: str) -> str:
@@ -267,6 +269,7 @@ class SiteFacts(Message, frozen=True):
     catalog_problems: tuple[CatalogProblem, ...] = ()
     overridden: tuple[OverriddenValue, ...] = ()
     release: Release | None = None
+    schedules: tuple[ScheduleStatus, ...] = ()
 
     @property
     def name(self) -> str:

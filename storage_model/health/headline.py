@@ -43,7 +43,8 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
             findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
         elif not finding.volumes:
             findings.append(finding)
-    return add_headline(Health(findings=tuple(findings), sites=health.sites, volumes=volumes))
+    schedules = tuple(each for each in health.schedules if each.status.name not in hidden)
+    return add_headline(Health(findings=tuple(findings), sites=health.sites, volumes=volumes, schedules=schedules))
 
 
 def _command_names(volumes: Iterable[VolumeSummary]) -> set[str]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from storage_model.formats import Message
 from storage_model.health.facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
+from storage_model.management.backup import ScheduleStatus
 
 MAX_LISTED_NAMES = 4
 
@@ -75,6 +76,9 @@ class Kind(StrEnum):
     STALE_LUN_MAPPING = "stale_lun_mapping"
     DISK_SLOW = "disk_slow"
     LOW_SPACE = "low_space"
+    SCHEDULE_FAILED = "schedule_failed"
+    SCHEDULE_OVERDUE = "schedule_overdue"
+    BACKUP_DAMAGED = "backup_damaged"
     SNAPSHOT_INVALID = "snapshot_invalid"
     EXPORT_FAILED = "export_failed"
     CERTIFICATE = "certificate"
@@ -166,6 +170,19 @@ class VolumeSummary(Message, frozen=True):
     """The space that the volume occupies at this site. Only the report of the array has it."""
 
 
+class ScheduleSummary(Message, frozen=True):
+    """A snapshot schedule or a backup. ``site`` runs it, and is "" if no connected site does."""
+
+    status: ScheduleStatus
+    site: str
+    age_seconds: float | None
+    """The age of the newest snapshot or recovery point."""
+    is_overdue: bool
+    settings_text: str
+    age_text: str
+    progress_text: str
+
+
 class Health(Message, frozen=True):
     """The health of an array and its peer. ``sites`` has this array first; ``findings`` has the worst first."""
 
@@ -178,6 +195,7 @@ class Health(Message, frozen=True):
     findings: tuple[Finding, ...] = ()
     sites: tuple[SiteSummary, ...] = ()
     volumes: tuple[VolumeSummary, ...] = ()
+    schedules: tuple[ScheduleSummary, ...] = ()
 
     def format_headline(self, since: str = "") -> str:
         """Return the health in one line. ``since`` is the formatted time, if it is to be shown."""

@@ -45,7 +45,7 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
     for each in site.file_systems:
-        if risk := _describe_space_risk(each):
+        if risk := _describe_space_risk(site, each):
             text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
             fixes = suggest_freeing_space(site, each)
             yield Finding(Kind.LOW_SPACE, name, text, f"free space there, or {risk}", site=name, fixes=fixes)
@@ -75,11 +75,16 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
         yield Finding(Kind.CERTIFICATE, site.name, f"the {certificate.name} {text}", site=site.name, fixes=fixes)
 
 
-def _describe_space_risk(file_system: FileSystemFacts) -> str:
+def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
     """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
     if file_system.snapshot_volumes and file_system.free_bytes < 2 * reserve_bytes:
-        return f"snapshots will become invalid below {format_bytes(reserve_bytes)}"
+        in_vault = {name for each in site.snapshots if each.is_recovery_point for name in each.volumes}
+        risks = {
+            "the vault will refuse transfers" if name in in_vault else "snapshots will become invalid"
+            for name in file_system.snapshot_volumes
+        }
+        return f"{' and '.join(sorted(risks))} below {format_bytes(reserve_bytes)}"
     return "writes will fail" if _is_low_on_space(file_system) else ""
 
 

@@ -21,6 +21,11 @@ class ScheduleKind(StrEnum):
     VAULT = "vault"
     """The backups of another installation, which this array receives."""
 
+    @property
+    def product(self) -> str:
+        """The name for the result of one run."""
+        return "scheduled snapshot" if self is ScheduleKind.SNAPSHOT else "recovery point"
+
 
 class ScheduleStatus(Message, frozen=True):
     """The state at one site of the schedule of the volume or group ``name``. Times are Unix times of that site."""
@@ -39,21 +44,35 @@ class ScheduleStatus(Message, frozen=True):
     problem: str = ""
     """The error of the latest attempt, with its fix."""
     done_bytes: int = 0
+    """The compared part of ``total_bytes`` or, at a vault, the data that has arrived since the newest point."""
     total_bytes: int | None = None
     """The size of the regions that the running transfer compares, or None between transfers."""
+    has_volumes: bool = True
+    """False if this site has no volume or group ``name``, not even an offline one."""
+    damaged_point: str = ""
+    """The newest recovery point that the vault has reported to this source as damaged."""
 
     def describe(self) -> str:
-        """Return the settings and the current activity, such as ``a backup every 5m to oslo``."""
+        """Return the settings and the current activity."""
+        place = "" if self.is_active else "runs at the primary site"
+        failure = self.problem and f"last attempt failed: {self.problem}"
+        return "; ".join(filter(None, (self.describe_settings(), place, self.describe_progress(), failure)))
+
+    def describe_settings(self) -> str:
+        """Return a phrase such as ``a backup every 5m to oslo``."""
         every = f"every {format_interval(self.every_seconds)}"
         settings = {
             ScheduleKind.SNAPSHOT: f"a snapshot {every}, keeping {self.keep}",
             ScheduleKind.BACKUP: f"a backup {every} to {self.vault}",
             ScheduleKind.VAULT: f"a backup is expected {every}",
         }
-        parts = [settings[self.kind], *([] if self.is_active else ["runs at the primary site"])]
+        return settings[self.kind]
+
+    def describe_progress(self) -> str:
+        """Return the progress of the transfer, or "" if there is none."""
         if self.total_bytes:
-            parts.append(f"sending, {format_bytes(self.done_bytes)} of {format_bytes(self.total_bytes)}")
-        return "; ".join((*parts, *([f"last attempt failed: {self.problem}"] if self.problem else [])))
+            return f"sending, {format_bytes(self.done_bytes)} of {format_bytes(self.total_bytes)}"
+        return f"{format_bytes(self.done_bytes)} of the next point received" if self.done_bytes else ""
 
 
 class ScheduleRequest(Request, frozen=True):

@@ -43,7 +43,7 @@ from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
-from storage_model.snapshot import SnapshotKind, SnapshotRecord
+from storage_model.snapshot import SnapshotKind, SnapshotRecord, find_problem
 from target.array.offline_volumes import OfflineCause
 from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
@@ -169,8 +169,12 @@ class History:
 
 
 def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> Iterator[SnapshotFacts]:
-    """Yield one entry for each snapshot that is not deleted, oldest first."""
-    existing = (each for each in snapshots.list_records() if not each.state.is_deleted)
+    """Yield one entry for each snapshot that is not deleted, oldest first. A transfer reports its own problems."""
+    existing = (
+        each
+        for each in snapshots.list_records()
+        if not each.state.is_deleted and each.kind is not SnapshotKind.TRANSFER
+    )
     for _, group in groupby(existing, lambda record: record.number):
         records = list(group)
         yield SnapshotFacts(
@@ -179,11 +183,12 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
             records[0].created_at,
             sum(map(snapshots.get_used_bytes, records)),
             is_resync_image=records[0].kind is SnapshotKind.RESYNC,
-            problem=next((each.problem for each in records if each.problem), ""),
+            problem=find_problem(records),
             exported_to=next((each.export.host for each in records if each.export), ""),
             export_problem=_find_export_problem(snapshots, exports, records),
             is_restore_failed=any(each.is_restore_failed for each in records),
             volumes=tuple(each.volume for each in records),
+            is_recovery_point=records[0].kind is SnapshotKind.RECOVERY_POINT,
         )
 
 
@@ -345,7 +350,7 @@ class HealthMonitor:
             facts, catalog_problems=self._remote.catalog_problems, overridden=self._remote.overridden_values
         )
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
-        facts = replace(facts, release=Release(VERSION, VERSIONS))
+        facts = replace(facts, release=Release(VERSION, VERSIONS), schedules=self._remote.schedules)
         if peer is None:
             return facts
         at_peer = {} if peer_facts is None else {volume.pair: volume for volume in peer_facts.volumes}

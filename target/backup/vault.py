@@ -33,7 +33,7 @@ from storage_model.errors import UserError
 from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.snapshot import PointOrigin, SnapshotKind, SnapshotRecord
+from storage_model.snapshot import PointOrigin, SnapshotKind, SnapshotRecord, find_problem
 from target.backup.copier import Copier, format_checksum, select_all
 from target.backup.images import Image, SnapshotImage, VolumeImage
 from target.runtime.background_tasks import BackgroundTasks, RunningTasks
@@ -153,7 +153,8 @@ class Vault:
     async def _list(self, request: ListRequest) -> Inventory:
         points = self.list_points()
         found = [each[-1] for each in points.values()] if request.name is None else points.get(request.name, [])
-        return Inventory(self._site, self._clock(), tuple(map(describe_point, found)))
+        every_seconds = found[-1][0][1].every_seconds if found else 0
+        return Inventory(self._site, self._clock(), tuple(map(describe_point, found)), every_seconds)
 
     def _open(self, request: RegionsRequest | ScanRequest) -> Image:
         """Return one volume of a recovery point, or of the running transfer."""
@@ -213,6 +214,14 @@ class Vault:
                 await self._snapshots.delete(point[0][0].number, wait=False)
 
     # Transfers
+
+    def list_transfers(self) -> dict[str, tuple[int, int]]:
+        """Return the interval in seconds and the received bytes of each backup with an uncommitted transfer."""
+        return {
+            name: (each.transfer.request.every_seconds, each.received_bytes)
+            for name, each in self._backups.items()
+            if each.transfer is not None
+        }
 
     async def _begin(self, request: BeginRequest) -> Begun:
         if request.name not in self._backups and len(self._backups) >= MAX_BACKUPS:
@@ -309,13 +318,6 @@ def _describe_origins(transfer: _Transfer, commit: CommitRequest, sent_bytes: in
 
 def describe_point(point: StoredPoint) -> RecoveryPoint:
     first, common = point[0]
-    problems = [
-        f"volume {origin.volume}: {record.problem or 'wrong checksum'}"
-        for record, origin in point
-        if record.problem or origin.is_damaged
-    ]
-    if len(point) < common.volume_count:
-        problems.append("one of its volumes was removed at the vault")
     return RecoveryPoint(
         name=first.scope,
         point=first.name,
@@ -325,7 +327,7 @@ def describe_point(point: StoredPoint) -> RecoveryPoint:
         sent_bytes=common.sent_bytes,
         volumes=tuple(VolumeShape(origin.volume, record.size_bytes, origin.block) for record, origin in point),
         checksums={origin.volume: origin.checksum for _, origin in point},
-        problem=next(iter(problems), ""),
+        problem=find_problem([record for record, _ in point]),
     )
 
 

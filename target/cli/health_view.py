@@ -5,19 +5,20 @@ from collections.abc import Sequence
 from datetime import date, datetime
 
 from storage_model.health.facts import Service
-from storage_model.health.report import Finding, Health, Kind, Level, SiteSummary, VolumeSummary
+from storage_model.health.report import Finding, Health, Kind, Level, ScheduleSummary, SiteSummary, VolumeSummary
 from storage_model.options.sizes import format_bytes
 from target.cli.array_view import format_table
 
 MAX_LINES_PER_KIND = 5
+MAX_SCHEDULE_LINES = 10
 MAX_COMMANDS_PER_CONDITION = 3
 _SUBJECT_WIDTH = 8
 _MAX_SUBJECT_WIDTH = 24
 
 
 def format_health(health: Health) -> list[str]:
-    """Return the headline, one line for each finding, the suggested commands, and the space of the snapshots."""
-    lines = format_findings(health)
+    """Return the headline, one line for each finding, the suggested commands, the schedules and the snapshot space."""
+    lines = [*format_findings(health), *_format_schedules(health.schedules)]
     if space := ", ".join(
         f"{_format_snapshot_space(site)} at {site.name}"
         for site in health.sites
@@ -25,6 +26,16 @@ def format_health(health: Health) -> list[str]:
     ):
         lines.append(f"Snapshots use {space}")
     return [health.format_headline(_format_time(health.since)), *(f"  {line}" for line in lines)]
+
+
+def _format_schedules(schedules: Sequence[ScheduleSummary]) -> list[str]:
+    lines = [
+        "; ".join(filter(None, (f"{each.status.name}: {each.settings_text}", each.age_text, each.progress_text)))
+        for each in schedules[:MAX_SCHEDULE_LINES]
+    ]
+    if hidden := len(schedules) - len(lines):
+        lines.append(f"and {hidden} more; see pairvol backup list and pairvol snapshot schedule")
+    return lines
 
 
 def _format_snapshot_space(site: SiteSummary) -> str:

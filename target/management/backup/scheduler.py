@@ -30,6 +30,7 @@ from target.array.served_volume import ServedVolume, make_throttle
 from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
 from target.backup.transfer import Upload
+from target.configuration.config import ArrayConfig
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.catalog.shared import SharedCatalog
@@ -41,7 +42,7 @@ from target.runtime.background_tasks import RunningTasks
 log = logging.getLogger("pairvol.backup")
 
 TICK_SECONDS = 1.0
-MAX_RETRY_SECONDS = 60.0
+MAX_RETRY_SECONDS = 15.0
 """After each failure, the pause before the next attempt doubles from one tick up to this, or to the interval."""
 REFRESH_SECONDS = 60.0
 """How often the inactive site checks the results of the active one."""
@@ -71,6 +72,11 @@ def list_members(array: Array, name: str) -> list[ServedVolume]:
     if (members := index_members(array).get(name)) is None:
         raise UserError(f"{array.config.site_name} serves no volume or group {name}", fix="see pairvol volume list")
     return members
+
+
+def _list_names(config: ArrayConfig) -> set[str]:
+    """Return the names of all volumes, pairs and groups, including the offline ones."""
+    return {each.name for each in config.volumes} | {name for each in config.pairs for name in (each.name, each.group)}
 
 
 def _name_at_both_sites(volume: ServedVolume) -> str:
@@ -111,7 +117,8 @@ class _Job(ABC, Generic[_ScheduleT]):
             self.cancel()  # a resync must not find the snapshot of a transfer
             self._status = replace(self._status, is_active=is_active)
             self._done_period, self._paused_until, self._error = None, 0.0, None
-        is_wanted = not is_active or self._done_period != self._find_period(time.time())
+        has_finding = self._error is not None or self._status.damaged_point  # only another attempt can clear it
+        is_wanted = not is_active or has_finding or self._done_period != self._find_period(time.time())
         if is_wanted and time.monotonic() >= self._paused_until and not self._is_running:
             _ = self._start()
 
@@ -159,6 +166,8 @@ class _Job(ABC, Generic[_ScheduleT]):
                 log.info("%s schedule of %s: failing -> working", self.kind, self.name)
             self._error, self._done_period = None, period
             self._pause_seconds = 0 if self._status.is_active else min(REFRESH_SECONDS, every_seconds / 4)
+            if self._status.damaged_point:
+                self._pause_seconds = min(MAX_RETRY_SECONDS, every_seconds / 4)
         self._paused_until = time.monotonic() + self._pause_seconds
 
     def _on_failed(self, error: Exception) -> None:
@@ -256,7 +265,11 @@ class BackupJob(_Job[BackupSchedule]):
             inventory = await vault.call(LIST, ListRequest(self.name))
             ages = [inventory.now - each.created_at for each in inventory.points if not each.problem]
             self._status = replace(self._status, newest_at=time.time() - ages[-1] if ages else None)
-        if is_requested or self._is_due():
+            damaged_point = next((each.point for each in reversed(inventory.points) if each.problem), "")
+            self._status = replace(self._status, damaged_point=damaged_point)
+        # The vault learns of a longer interval only from a transfer, and would report the backup as overdue.
+        is_expected_sooner = self._status.is_active and 0 < inventory.every_seconds < self.schedule.every_seconds
+        if is_requested or is_expected_sooner or self._is_due():
             async with self.slots:
                 with vault:
                     await self._transfer(vault)
@@ -294,6 +307,7 @@ class Scheduler:
 
     def __init__(self, array: Array, reloader: Reloader, catalog: SharedCatalog, list_snapshots: ListSnapshots) -> None:
         self._array = array
+        self._reloader = reloader
         self._catalog = catalog
         self._list_snapshots = list_snapshots
         self._tasks = RunningTasks()
@@ -330,7 +344,8 @@ class Scheduler:
         members = index_members(array) if jobs else {}
         for job in jobs:
             job.tick(members.get(job.name, ()))
-        statuses = (job.status for job in jobs)
+        names = _list_names(self._reloader.config) if jobs else set()
+        statuses = (replace(job.status, has_volumes=job.name in names) for job in jobs)
         array.remote.schedules = (*statuses, *(self.vault_service.list_statuses() if self.vault_service else ()))
         return array.remote.schedules
 

@@ -66,11 +66,18 @@ class VaultService:
 
     def list_statuses(self) -> Iterator[ScheduleStatus]:
         """Yield the state of each backup from which further recovery points are expected."""
-        for name, points in self.vault.list_points().items():
-            if every_seconds := points[-1][0][1].every_seconds:
+        stored, transfers = self.vault.list_points(), self.vault.list_transfers()
+        for name in sorted({*stored, *transfers}):
+            points, (first_interval, received_bytes) = stored.get(name, []), transfers.get(name, (0, 0))
+            if every_seconds := points[-1][0][1].every_seconds if points else first_interval:
                 intact = (each.created_at for each in map(describe_point, reversed(points)) if not each.problem)
                 yield ScheduleStatus(
-                    ScheduleKind.VAULT, name, every_seconds, self._started_at, newest_at=next(intact, None)
+                    ScheduleKind.VAULT,
+                    name,
+                    every_seconds,
+                    self._started_at,
+                    newest_at=next(intact, None),
+                    done_bytes=received_bytes,
                 )
 
 

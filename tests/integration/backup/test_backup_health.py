@@ -1,0 +1,85 @@
+"""The health of backups and schedules, and its advice, on array processes."""
+
+import json
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.health.report import Health, Kind
+from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, Installation, running_installation, scribble
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def installation(tmp_path: Path) -> AsyncIterator[Installation]:
+    async with running_installation(tmp_path) as started:
+        yield started
+
+
+async def wait_for_health(site: ManagedSite, is_wanted: Callable[[Health], object]) -> Health:
+    async def find() -> list[Health]:
+        return list(filter(is_wanted, [Health.from_json(json.loads((await site.cli("health", "--json")).output))]))
+
+    return (await wait_until(find, within=SECONDS, what=f"the health of {site.site}"))[0]
+
+
+async def wait_for_findings(site: ManagedSite, *kinds: Kind) -> Health:
+    return await wait_for_health(site, lambda health: tuple(each.kind for each in health.findings) == kinds)
+
+
+async def follow_advice(health: Health, site: ManagedSite) -> None:
+    for finding in health.findings:
+        done = await site.cli(*finding.fixes[0].command.split()[1:])
+        assert done.status == 0, done.error
+    await wait_for_findings(site)
+
+
+async def test_all_sites_show_progress_and_age_and_failures_clear(installation: Installation) -> None:
+    berlin, paris, oslo = installation.sites.berlin, installation.sites.paris, installation.oslo
+    await wait_for_findings(oslo)
+    await scribble(berlin, "db", 0, SIZE_BYTES)
+    await berlin.manage("backup add", name="shop", token=installation.token, every="300d", rate="64K")
+    await wait_for_health(paris, lambda health: any("of 8.0 MiB" in each.progress_text for each in health.schedules))
+    assert not (await wait_for_health(oslo, lambda health: health.schedules)).findings
+    await installation.add_backup(every="300d", rate="1G")
+    await berlin.manage("backup add", name="shop", every=RARELY)
+    for site in (oslo, paris):
+        await wait_for_health(site, lambda health: RARELY in health.schedules[0].settings_text)
+    assert "shop: a backup every 366d to oslo; the newest recovery point is" in (await berlin.cli("health")).output
+
+    await oslo.kill()
+    with pytest.raises(UserError):
+        await berlin.manage("backup run", name="shop")
+    await wait_for_findings(paris, Kind.SCHEDULE_FAILED)
+    await oslo.start()
+    await wait_for_findings(berlin)
+
+    await berlin.manage("snapshot schedule", name="shop", every=RARELY, keep=1)
+    await wait_for_health(berlin, lambda health: health.schedules[1].age_seconds)
+    for name in ("db", "log"):
+        await berlin.manage("volume remove", name=name, force=True)
+    await follow_advice(await wait_for_findings(paris, Kind.SCHEDULE_FAILED, Kind.SCHEDULE_FAILED), paris)
+    await oslo.manage("backup remove", name="shop")
+    assert not (await wait_for_findings(oslo)).schedules
+
+
+async def test_damaged_point_is_reported_until_it_is_deleted(installation: Installation) -> None:
+    berlin, oslo = installation.sites.berlin, installation.oslo
+    await installation.add_backup()
+    with next(oslo.state.glob("vault.db.*.img")).open("r+b") as file:
+        file.write(b"damage")
+    with pytest.raises(UserError, match="is damaged"):
+        await oslo.manage("backup promote", name="shop")
+    at_vault = await wait_for_findings(oslo, Kind.BACKUP_DAMAGED)
+    await berlin.manage("backup run", name="shop")
+    at_source = await wait_for_findings(berlin, Kind.BACKUP_DAMAGED)
+    assert at_source.summary == at_vault.summary
+
+    await follow_advice(at_vault, oslo)
+    await berlin.manage("backup run", name="shop")
+    await wait_for_findings(berlin)
