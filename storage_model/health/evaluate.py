@@ -129,6 +129,9 @@ def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:
 
 def _summarize_volume(view: VolumeView) -> VolumeSummary:
     volume, status = view.volume, view.status
+    if volume.backup:
+        state = "offline" if volume.service is Service.OFFLINE else "stores recovery points"
+        return VolumeSummary(volume.name, volume.lun, volume.size_bytes, "vault", "", volume.backup, (), state)
     if status is None:
         state = "offline" if volume.service is Service.OFFLINE else "not replicated"
         return VolumeSummary(volume.name, volume.lun, volume.size_bytes, "local", "", "", (volume.service,), state)

@@ -99,6 +99,8 @@ class VolumeFacts(Message, frozen=True):
     """Those ``hosts`` that the connected peer has lacked for longer than a login or a reconnection takes."""
     has_taken_over: bool = False
     """True from a takeover without the peer until the next resync."""
+    backup: str = ""
+    """The backup whose recovery points the volume stores, at a vault."""
 
 
 class AccessFacts(Message, frozen=True):

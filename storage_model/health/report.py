@@ -158,7 +158,7 @@ class VolumeSummary(Message, frozen=True):
     lun: int
     size_bytes: int
     kind: str
-    """The type of replication: "local", "active/passive", "active/active" or "quorum disk"."""
+    """One of "local", "active/passive", "active/active", "quorum disk" and "vault", which has no ``service``."""
     pair: str
     group: str
     service: tuple[Service, ...]

@@ -413,6 +413,7 @@ class HealthMonitor:
             restore_command="" if restore is None else f"pairvol snapshot restore {restore.scope} {restore.name}",
             can_continue_restore=restore is None or not restore.is_restore_failed,
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
+            backup=config.backup or "",
         )
 
     def _add_peer_facts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:

@@ -124,7 +124,7 @@ def _format_volumes(health: Health) -> list[str]:
         "PAIR": [each.pair or "-" for each in volumes if has_pair_names],
         "GROUP": [each.group or "-" for each in volumes if has_groups],
         "PRIMARY": [each.primary or "-" for each in volumes if has_primaries],
-        "SERVED AT": [_describe_service(each, health.sites) for each in volumes],
+        "SERVED AT": [_describe_service(each, health.sites) if each.service else "-" for each in volumes],
         "STATE": [each.state for each in volumes],
     }
     columns = {title: cells for title, cells in columns.items() if cells}

@@ -177,6 +177,14 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         """The URL of the NBD export or RBD image, or None if the backing store is local."""
         return self.nbd if self.rbd is None else f"rbd:{self.rbd}"
 
+    def check_not_in_vault(self) -> None:
+        """Raise UserError if only a vault may use and change this volume."""
+        if self.backup is not None:
+            raise UserError(
+                f"{self.backup} is a backup in this vault, and volume {self.name} stores its recovery points",
+                fix=f"for volumes with its data, run pairvol backup promote {self.backup}",
+            )
+
     @property
     def pairing_obstacle(self) -> str:
         """The reason why the volume cannot be replicated, to follow its name, or ""."""

@@ -95,7 +95,7 @@ def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
 async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
     config, units, logged_in = context.reloader.config, context.array.units, tuple(sorted(list_sessions(context)))
     check_rules_can_change(config)
-    known = (volume for volume in config.volumes if volume.lun in units)
+    known = (volume for volume in config.volumes if volume.lun in units and volume.backup is None)
     volumes = tuple(HostVolume(each.name, each.lun, units[each.lun].identity.linux_wwid) for each in known)
     paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)
     pairs = {pair.volume: _PairName(pair.name, pair.group) for pair in config.pairs}
@@ -208,6 +208,9 @@ def _select_volumes(
     known_groups = {pair.group for site in sites for pair in site.pairs.values()}
     for group in set(groups) - known_groups:
         raise UserError(f"--group {group}: no such group{suggest_name(group, known_groups)}")
+    for config in context.reloader.config.volumes:
+        if config.name in volumes:
+            config.check_not_in_vault()
     members = [volume for site in sites for volume, pair in site.pairs.items() if pair.group in groups]
     for name in (*volumes, *members):
         if (site := next((site for site in sites if name in site.volumes), None)) is None:

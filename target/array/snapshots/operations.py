@@ -81,11 +81,7 @@ def check_consistent(array: Array, volumes: Sequence[str]) -> None:
     array.volumes.check_no_operation(volumes)
     for volume in volumes:
         unit = array.volumes[volume].unit
-        if backup := array.volumes[volume].config.backup:
-            raise UserError(
-                f"{backup} is a backup in this vault",
-                fix=f"for volumes with its data, run pairvol backup promote {backup}",
-            )
+        array.volumes[volume].config.check_not_in_vault()
         if unit.is_restoring:
             raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairvol snapshot list)")
         if unit.offline is not None:

@@ -96,8 +96,7 @@ def _check_can_schedule(context: Context, name: str, schedules: Mapping[str, Sch
     array, peer = context.array, context.array.config.peer_site_name
     find_volumes(array, name)  # for its advice on an unknown name
     members = list_members(array, name)
-    if members[0].config.backup:
-        raise UserError(f"volume {name} stores the recovery points of a backup", fix="choose another volume")
+    members[0].config.check_not_in_vault()
     if array.peer is not None:
         release = array.peer.release.latest
         if release is not None and max(release.link_protocols, default=0) < SCHEDULES_VERSION:

@@ -175,7 +175,7 @@ def _require_volume(context: Context, request: _SizeRequest) -> VolumeDropIn:
     if request.pair and pair is None:
         raise UserError(f"pair {request.pair} is not configured at {context.site}", fix="see pairvol health")
     volume = open_volume(context, request.name if pair is None else pair.volume)
-    volume.require()
+    volume.require().check_not_in_vault()
     context.array.volumes.require(volume.name)
     return volume
 

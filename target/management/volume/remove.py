@@ -233,6 +233,8 @@ async def _unpair(
 async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
     """Start or stop replicating a volume, or change its mode, group or fence level."""
     name = check_name(request.name, "volume name")
+    if (config := open_volume(context, name).config) is not None:
+        config.check_not_in_vault()
     async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL) as change:
         with suppress(UserError):  # a removal that is stuck is reported below
             await change.wait_for_removal(name)

@@ -222,3 +222,17 @@ async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(in
     await berlin.manage("snapshot schedule", name="shop", off=True)
     assert (await paris.cli("snapshot", "schedule")).output.startswith("no schedule")
     assert (await berlin.manage("snapshot list"))["snapshots"][0]["snapshot"] == "auto-2020-01-01T00:00:00"
+
+
+async def test_volumes_of_a_vault_are_labelled_and_refused_by_other_commands(installation: Installation) -> None:
+    oslo, _ = installation.oslo, await installation.add_backup()
+    name = (await oslo.manage("volume list"))["volumes"][0]["name"]
+    for words in (["status"], ["volume", "list"]):
+        assert "vault shop - stores recovery points" in " ".join((await oslo.cli(*words)).output.split())
+    for line in (
+        f"host add iqn.2026-11.org.example:host --volume {name}",
+        f"volume grow {name} 1G",
+        f"volume move {name} --site oslo",
+        f"volume set {name} --active-passive",
+    ):
+        assert "run pairvol backup promote shop" in (await oslo.cli(*line.split())).error, line
