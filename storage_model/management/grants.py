@@ -15,6 +15,8 @@ class GrantKind(StrEnum):
     WEB = "web"
     LINK = "link"
     WITNESS = "witness"
+    VAULT = "vault"
+    BACKUP = "backup"
     HOST = "host"
     EXPORT = "export"
 

@@ -64,7 +64,8 @@ async def list_grants(context: Context, request: Request) -> GrantListResult:
 async def read_grants(context: Context, request: Request) -> list[Grant]:
     """Return the grants of this array, without ``sites``."""
     link, tokens = await _list_link_certificates(context), await _list_tokens(context)
-    return [*tokens, *link, *_list_accounts(context), *_list_witness_credentials(context), *_list_exports(context)]
+    services = *_list_witness_credentials(context), *_list_vault_tokens(context)
+    return [*tokens, *link, *_list_accounts(context), *services, *_list_exports(context)]
 
 
 async def _list_tokens(context: Context) -> list[Grant]:
@@ -132,6 +133,18 @@ def _list_witness_credentials(context: Context) -> Iterator[Grant]:
     rotate, revoke = "pairvol witness set TOKEN", "pairvol witness remove"
     for detail, expires_at in details or [("no credentials", None)]:
         yield Grant(GrantKind.WITNESS, witness.urls[0], detail, rotate, revoke, expires_at)
+
+
+def _list_vault_tokens(context: Context) -> Iterator[Grant]:
+    """Yield the token that this array accepts as a vault, and those that its backups present."""
+    if context.array.config.state_dir is None:
+        return
+    if (service := context.scheduler.vault_service) is not None:
+        address, detail = str(service.settings.token.address), "token that adds and reads recovery points"
+        yield Grant(GrantKind.VAULT, address, detail, "pairvol backup vault --rotate")
+    for name, backup in context.catalog.version.catalog.backups.items():
+        rotate, revoke = f"pairvol backup add {name} TOKEN", f"pairvol backup remove {name}"
+        yield Grant(GrantKind.BACKUP, name, f"token of vault {backup.vault}", rotate, revoke)
 
 
 def _list_exports(context: Context) -> Iterator[Grant]:

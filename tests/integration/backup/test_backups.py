@@ -191,6 +191,9 @@ async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installat
         with pytest.raises(UserError, match=message):
             await site.manage(command, **{"name": "shop", **arguments})
 
+    for site, rotation in ((oslo, "backup vault --rotate"), (berlin, "backup add shop TOKEN")):
+        listed = (await site.cli("site", "list", "--credentials")).output
+        assert rotation in listed and token not in listed
     rotated = await oslo.manage("backup vault", rotate=True, force=True)
     with pytest.raises(UserError, match="the token has been revoked"):
         await berlin.manage("backup run", name="shop")
