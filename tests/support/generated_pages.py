@@ -22,6 +22,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from scripts.benchmark import chart
 from scripts.benchmark.report import CHART, PAGE_PARTS, PUBLISHED, Report
+from storage_model.health.report import ScheduleSummary
+from storage_model.management.backup import ScheduleKind, ScheduleStatus
 from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
@@ -137,6 +139,8 @@ def _metrics() -> str:
             "certificates": [{"name": "link", "expires_at": 0}],
             "snapshots": [{"scope": "shop", "name": "nightly", "created_at": 0}],
         }
+        backup = ScheduleStatus(ScheduleKind.BACKUP, "shop", 1, 0, total_bytes=1)
+        status["health"]["schedules"] = [ScheduleSummary(backup, "", 0, False, "", "", "").as_json()]
         text = pair.a.thread.call(lambda: render_metrics(status, array.units)).decode()
     rows = []
     for family in text_string_to_metric_families(text):

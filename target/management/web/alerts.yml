@@ -94,6 +94,13 @@ groups:
         annotations:
           summary: "Snapshot {{ $labels.snapshot }} of {{ $labels.scope }} at {{ $labels.instance }} is invalid"
           description: "Its data is lost; the volume is unaffected. pairvol health gives the cause and the command."
+      - alert: PairvolBackupAtRisk
+        expr: pairvol_health_findings{kind=~"schedule_failed|schedule_overdue|backup_damaged"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup or snapshot schedule of array {{ $labels.instance }} has a problem: {{ $labels.kind }}"
+          description: "pairvol health gives the cause, and the age of the newest recovery point."
       - alert: PairvolResyncImageDropped
         expr: pairvol_health_findings{kind="resync_image_dropped"} > 0
         labels: {severity: critical}

@@ -16,7 +16,7 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 
 from storage_model.health.facts import SnapshotFacts
-from storage_model.health.report import Health, Kind
+from storage_model.health.report import Health, Kind, ScheduleSummary
 from storage_model.pair.states import PairState
 from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -55,6 +55,12 @@ _SNAPSHOT_GAUGES: tuple[tuple[str, str, Callable[[SnapshotFacts], float]], ...] 
     ("created_time_seconds", "Unix time at which the snapshot was taken.", lambda each: each.created_at),
     ("valid", "0 if the snapshot's data is lost.", lambda each: not each.problem),
     ("exported", "1 if the snapshot is exported to a host.", lambda each: bool(each.exported_to)),
+)
+_SCHEDULE_GAUGES: tuple[tuple[str, str, Callable[[ScheduleSummary], float | None]], ...] = (
+    ("age_seconds", "Age of the newest recovery point or scheduled snapshot.", lambda each: each.age_seconds),
+    ("interval_seconds", "Interval of the schedule.", lambda each: each.status.every_seconds),
+    ("done_bytes", "Progress of the running transfer.", lambda each: each.status.done_bytes),
+    ("transfer_bytes", "Size of the running transfer.", lambda each: each.status.total_bytes),
 )
 _PROBLEM_KINDS = (
     "in_doubt",
@@ -99,11 +105,25 @@ def _collect_health(health: Health) -> Iterator[Metric]:
     for certificate in health.sites[0].certificates:
         expiry.add_metric([certificate.name], certificate.expires_at)
     yield from (findings, free, expiry, *_collect_snapshots(health.sites[0].snapshots))
+    yield from _collect_schedules(health.schedules)
+
+
+def _collect_schedules(schedules: Sequence[ScheduleSummary]) -> Iterator[Metric]:
+    for name, text, value in _SCHEDULE_GAUGES:
+        family = GaugeMetricFamily(f"pairvol_schedule_{name}", text, labels=["scope", "kind"])
+        for schedule in schedules:
+            if (sample := value(schedule)) is not None:
+                family.add_metric([schedule.status.name, schedule.status.kind.value], sample)
+        yield family
+
+
+def _label_kind(snapshot: SnapshotFacts) -> str:
+    return "resync" if snapshot.is_resync_image else "recovery_point" if snapshot.is_recovery_point else "user"
 
 
 def _collect_snapshots(snapshots: Sequence[SnapshotFacts]) -> Iterator[Metric]:
     # Snapshots have the same labels only if a volume has left a group, or was renamed. The newest is reported.
-    by_labels = {(each.scope, each.name, "resync" if each.is_resync_image else "user"): each for each in snapshots}
+    by_labels = {(each.scope, each.name, _label_kind(each)): each for each in snapshots}
     for name, text, value in _SNAPSHOT_GAUGES:
         family = GaugeMetricFamily(f"pairvol_snapshot_{name}", text, labels=["scope", "snapshot", "kind"])
         for labels, snapshot in by_labels.items():

@@ -8,6 +8,7 @@ import os
 import re
 import signal
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -16,12 +17,15 @@ import pytest
 from initiator_shim.pair_client import send_pair_control
 from scripts.harness.arrays import Array
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import free_port
+from scripts.harness.managed_sites import ManagedSite
+from scripts.harness.processes import free_port, running
 from scripts.harness.sites import SiteArray, TwoSites
 from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
+from storage_model.options.address import Address
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.management.web.load_history import SAMPLE_SECONDS
+from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.pair_of_arrays import write_cdb
@@ -177,3 +181,25 @@ async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path,
         await check_page(browser, "snapshots", "good", "Snapshots", "nightly", "exported to backup")
     finally:
         await array.stop()
+
+
+@pytest.mark.slow
+async def test_page_and_metrics_show_a_backup_at_its_source_and_vault(tmp_path: Path, browser: Browser) -> None:
+    berlin, oslo = ManagedSite(tmp_path, "berlin"), ManagedSite(tmp_path, "oslo")
+    for site in (berlin, oslo):
+        site.options = replace(site.options, http=Address("127.0.0.1", free_port()))
+    token, _ = oslo.init_vault("9d"), berlin.init()
+    async with running(berlin), running(oslo):
+        await berlin.manage("volume add", name="db", size="16M")
+        await berlin.manage("backup add", name="db", token=token, every="300d")
+        await berlin.manage("backup run", name="db")
+        await scribble(berlin, "db", 0, 16 << 20)
+        await berlin.manage("backup add", name="db", every=RARELY, rate="64K")  # a longer interval starts a transfer
+        for site, phrases in (
+            (berlin, ["a backup every 366d to oslo", "MiB of 16.0 MiB"]),
+            (oslo, ["MiB of the next point received", "stores recovery points", "recovery point of db"]),
+        ):
+            await browser.call("Page.navigate", url=f"http://{site.options.http}/")
+            await check_page(browser, f"backup-{site.site}", "good", "the newest recovery point is", *phrases)
+            await browser.call("Page.navigate", url=f"http://{site.options.http}/metrics")
+            await browser.until_shown("pre", "pairvol_schedule_age_seconds{", 'scope="db"}')
