@@ -40,12 +40,10 @@ from target.management.context import Context, handles
 from target.management.restore import plan_rollback, restore_snapshot
 from target.management.snapshots import check_disks_respond, report_while
 from target.management.space import list_store_needs
-from target.management.volume.add import add_volume, plan_inherited_hosts
+from target.management.volume.add import plan_inherited_hosts
 from target.management.volume.facts import inspect_sites, open_volume
-from target.volumes.file_system import sync_parent_directory
-from target.volumes.file_volume import FileVolume
-from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
-from target.volumes.volume_identity import sidecar_path
+from target.management.volume.partial_file import add_filled_volume, name_partial, open_partial
+from target.volumes.store_access import access_store
 
 DOWNLOADED_PREFIX = "backup-"
 _MAX_SUGGESTIONS = 3
@@ -123,22 +121,23 @@ async def _add_volumes(
     for shape, path in paths.items():
         scan = measure_data(VaultImage(vault, point.name, point.id, shape.name), shape.size_bytes)
         data_bytes = await report_while(context, scan, lambda: f"measuring {_describe(point)}")
-        space = await list_store_needs(context.array, _name_partial(path), data_bytes)
+        space = await list_store_needs(context.array, name_partial(path), data_bytes)
         plan += Plan((f"add volume {names[shape]} in {path}, with the data of {_describe(point)}",), space=space)
         (here,) = await inspect_sites([context], names[shape])
         plan += plan_inherited_hosts(CatalogChange(context, None), names[shape], [here], here)
     await context.present(plan)
     async with AsyncExitStack() as stack:
-        files = {shape: await _open_partial(stack, path, shape) for shape, path in paths.items()}
+        files = {
+            shape: await open_partial(stack, path, shape.size_bytes, shape.block, should_resume=True)
+            for shape, path in paths.items()
+        }
         await _download(context, vault, point, {key.name: VolumeImage(key.size_bytes, files[key]) for key in files})
         for file in files.values():
             await report_while(context, file.close(), lambda: "flushing the new volumes")
         added = []
         with context.job.protected():
             for shape, path in paths.items():
-                await access_store(path, partial(_publish, path), CHANGE_TIMEOUT_SECONDS)
-                addition = VolumeAddRequest(names[shape], block=shape.block, file=str(path))
-                added.append(await add_volume.function(context, addition))
+                added.append(await add_filled_volume(context, path, VolumeAddRequest(names[shape], block=shape.block)))
     return BackupRestoreResult(point, tuple(added))
 
 
@@ -159,32 +158,6 @@ async def _choose_file(context: Context, name: str, shape: VolumeShape, director
         raise UserError(f"{path} exists", fix="choose another --directory, or another name with --as")
     settings = VolumeSettings(0, shape.size_bytes, shape.block)
     return await open_volume(context, name).choose_file(settings, str(path) if path else None, is_trusted=True)
-
-
-def _name_partial(path: Path) -> Path:
-    return path.with_name(f"{path.name}.partial")
-
-
-async def _open_partial(stack: AsyncExitStack, path: Path, shape: VolumeShape) -> FileVolume:
-    """Open the temporary file for ``path`` until ``stack`` closes. The file of a crashed restore is continued."""
-
-    def discard() -> None:
-        file.close_now()
-        for each in (temporary, sidecar_path(temporary)):
-            each.unlink(missing_ok=True)
-
-    temporary = _name_partial(path)
-    open_file = partial(FileVolume.open, temporary, shape.size_bytes, shape.block, create=True)
-    file = await access_store(temporary, open_file, CHANGE_TIMEOUT_SECONDS, discard=FileVolume.close_now)
-    stack.push_async_callback(access_store, temporary, discard, CHANGE_TIMEOUT_SECONDS)
-    return file
-
-
-def _publish(path: Path) -> None:
-    if os.path.lexists(path):
-        raise UserError(f"{path} was created during the restore", fix="repeat the command")
-    _name_partial(path).rename(path)
-    sync_parent_directory(path)
 
 
 # In place
