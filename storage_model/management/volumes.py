@@ -30,6 +30,8 @@ class VolumeAddRequest(Request, frozen=True):
     """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
     options: dict[str, str | bool] = field(default_factory=dict)
     """Further keys of ``[[volumes]]``, such as ``nbd`` or ``encrypted``, with the values of the command line."""
+    image: str | None = None
+    """A raw, qcow2 or VMDK file, whose data is copied to the new volume."""
 
 
 class VolumeSetRequest(Request, frozen=True):

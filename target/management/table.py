@@ -19,11 +19,12 @@ from target.management import (
 from target.management.backup import restore as backup_restore
 from target.management.backup import schedules
 from target.management.context import CommandHandler, Operation, Step
-from target.management.volume import accept, add, facts, grow, remove, replace
+from target.management.volume import accept, add, facts, grow, image_import, remove, replace
 
 _MODULES = (
     accept,
     add,
+    image_import,
     backup_restore,
     configuration,
     context,

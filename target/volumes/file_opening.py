@@ -24,6 +24,7 @@ _CONTAINERS = (
     ("VDI", 64, b"\x7f\x10\xda\xbe"),
 )
 """The name of each disk image format, with the offset and the bytes of its signature."""
+IMPORTED_CONTAINERS = "qcow2", "VMDK"
 _COMPRESSORS = {"gzip": b"\x1f\x8b\x08", "xz": b"\xfd7zXZ\0", "zstd": b"\x28\xb5\x2f\xfd", "lz4": b"\x04\x22\x4d\x18"}
 
 
@@ -58,16 +59,22 @@ def _check_is_raw(descriptor: int, path: Path, *, has_right_size: bool) -> None:
     """
     if has_right_size and read_volume_id(path, descriptor) is not None:
         return
-    header = os.pread(descriptor, 128, 0)
+    if name := identify_container(os.pread(descriptor, 128, 0), f"volume file {path}"):
+        fix = f"convert it with qemu-img convert -O raw {path} FILE"
+        if name in IMPORTED_CONTAINERS:
+            fix = f"import it with pairvol volume add NAME --from {path}"
+        raise UserError(
+            f"volume file {path}: it is a {name} image, and hosts would see the container instead of its data",
+            fix=f"{fix}, or serve it with qemu-nbd",
+        )
+
+
+def identify_container(header: bytes, label: str) -> str | None:
+    """Return the image format of the file that starts with ``header``, if any. Raises UserError if it is compressed."""
     for name, signature in _COMPRESSORS.items():
         if header.startswith(signature):
-            raise UserError(f"volume file {path}: it is compressed with {name}", fix="decompress it first")
-    for name, offset, signature in _CONTAINERS:
-        if header.startswith(signature, offset):
-            raise UserError(
-                f"volume file {path}: it is a {name} image, and hosts would see the container instead of its data",
-                fix=f"convert it with qemu-img convert -O raw {path} FILE, or serve it with qemu-nbd",
-            )
+            raise UserError(f"{label}: it is compressed with {name}", fix="decompress it first")
+    return next((name for name, offset, signature in _CONTAINERS if header.startswith(signature, offset)), None)
 
 
 def lock_and_size(

@@ -51,6 +51,7 @@ So is one with --emulate or --max-transfer.
 
 examples:
   pairvol volume add db 100G --active-active --group shop
+  pairvol volume add vm --from vm.qcow2
   pairvol volume add old --file /dev/vg0/old"""
 
 _SET_EPILOG = """\
@@ -104,9 +105,12 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument(
-        "size", metavar="SIZE", nargs="?", help="size, such as 100G (default: that of an existing store)"
+        "size", metavar="SIZE", nargs="?", help="size, such as 100G (default: that of the image or existing store)"
     )
     _add_replication_arguments(parser, "NAME")
+    parser.add_argument(
+        "--from", dest="image", type=os.path.abspath, metavar="IMAGE", help="copy a raw, qcow2 or VMDK image"
+    )
     parser.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
     parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
     for option, key in list_add_options().items():

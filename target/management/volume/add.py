@@ -16,7 +16,7 @@ from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeAtSite, VolumeResult
+from storage_model.management.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
@@ -29,7 +29,7 @@ from target.configuration.volumes import MAX_LUN, Pending, VolumeConfig, check_n
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import probe_file_data
-from target.management.context import Context, Wait, handles, require_trusted_link, step
+from target.management.context import Context, Wait, require_trusted_link, step
 from target.management.space import list_store_needs, measure_allocation
 from target.management.volume.facts import (
     InspectedSite,
@@ -93,11 +93,10 @@ class Addition:
     """The hosts whose registrations the local volumes lose, because a pair cannot inherit them."""
 
 
-@handles(VOLUME_ADD)
 async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResult:
     """Add a volume, or replicate a local one. Return its LUN, WWID and URLs once it is protected."""
-    name, wanted = request.name, await _attach_profile(context, request, _parse_volume(context, request))
-    settings = _parse_settings(request, wanted)
+    name, wanted = request.name, await _attach_profile(context, request, parse_volume(context, request))
+    settings = parse_settings(request, wanted)
     if settings.mode is Mode.LOCAL:
         return await _add_local(context, request, wanted, settings)
     async with changing_catalog(context, needs_peer=True) as change:
@@ -119,7 +118,7 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
     return await wait_until_protected(context, describe_result(name, before, after))
 
 
-def _parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
+def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
     """Return the request as a ``[[volumes]]`` section, with a placeholder for a default file. Raises UserError."""
     options = {key.name: option for option, key in list_add_options().items()}
     if unknown := request.options.keys() - (options.keys() - asdict(request).keys()):
@@ -177,7 +176,7 @@ async def _attach_profile(context: Context, request: VolumeAddRequest, wanted: V
     return await access_store(SHIPPED.get(wanted.emulate, Path(wanted.emulate)), partial(attach_device_profile, wanted))
 
 
-def _parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
+def parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
     """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
     mode, lun, needs_pair = request.mode, request.lun, request.group or request.peer_file
     check_fence(request.fence, mode)
@@ -319,6 +318,14 @@ async def _plan_filling(site: InspectedSite, path: str, settings: VolumeSettings
     size_bytes = data_bytes if settings.is_thin else settings.size_bytes
     is_needed = size_bytes and os.path.isabs(path)  # not for memory or a URL
     return await site.site.run(plan_space, _FillRequest(path, size_bytes)) if is_needed else Plan()
+
+
+async def plan_new_file(
+    site: InspectedSite, name: str, settings: VolumeSettings, file: str | None, data_bytes: int
+) -> Plan:
+    """Return the space for ``data_bytes`` of a new volume in ``file``, or else in the default file of ``site``."""
+    store = await site.site.run(choose_store, _StoreRequest(name, settings, file))
+    return await _plan_filling(site, store.path, settings, data_bytes)
 
 
 def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str, requested: int | None) -> int:

@@ -52,7 +52,7 @@ async def add_filled_volume(context: Context, path: Path, request: VolumeAddRequ
     with context.job.protected():
         await access_store(path, partial(_publish, path), CHANGE_TIMEOUT_SECONDS)
     try:
-        return await add_volume.function(context, replace(request, file=str(path)))
+        return await add_volume(context, replace(request, file=str(path)))
     except UserError:
         if open_volume(context, request.name).path != path:
             await access_store(path, partial(_delete, path), CHANGE_TIMEOUT_SECONDS)
