@@ -16,7 +16,11 @@ from tests.system.clusters.records import Acknowledged, parse
 from tests.system.linux.guest import Guest, Step
 from tests.system.linux.network import Namespace, Network
 
-PLACEHOLDERS = {"JOIN_TOKEN": re.compile(r"\bpv1[a-z0-9]{40,}"), "WWID": re.compile(r"\b3[0-9a-f]{32}\b")}
+PLACEHOLDERS = {
+    "JOIN_TOKEN": re.compile(r"\bpv1[a-z0-9]{40,}"),
+    "VAULT_TOKEN": re.compile(r"(?<=backup add NAME )[a-z0-9]{40,}"),
+    "WWID": re.compile(r"\b3[0-9a-f]{32}\b"),
+}
 """The words that stand for a value in an earlier output, with the pattern of that value."""
 _COMMAND_SECONDS = 180.0
 _SERVICE = re.compile(r"systemctl (restart|stop|start) pairvol")

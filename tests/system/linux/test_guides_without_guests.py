@@ -18,7 +18,7 @@ _URL = re.compile(r"iscsi://(?P<PORTAL>[\d.:]+)/(?P<TARGET>[^/\s]+)/(?P<LUN>\d+)
 
 
 class Sites:
-    """The machines berlin and paris, and the values of the placeholders in the commands."""
+    """The machines berlin, paris and oslo, and the values of the placeholders in the commands."""
 
     def __init__(self, machines: dict[str, ArrayMachine], directory: Path) -> None:
         self.machines = machines
@@ -57,7 +57,7 @@ class Sites:
 
 @pytest.fixture
 async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> AsyncIterator[Sites]:
-    """Two empty machines, and a running witness."""
+    """Three empty machines, and a running witness."""
     require_tool("qemu-io")
     async with AsyncExitStack() as cleanup:
         network = await Network.start(tmp_path)
@@ -65,7 +65,7 @@ async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str]
         witness, token = await start_witness("192.0.2.9", network, tmp_path)
         cleanup.push_async_callback(witness.kill)
         machines = {}
-        for number, site in enumerate(("berlin", "paris"), 1):
+        for site, number in (("berlin", 1), ("paris", 2), ("oslo", 7)):
             machines[site] = await ArrayMachine.plug_in(site, f"192.0.2.{number}", network, tmp_path)
             cleanup.push_async_callback(machines[site].stop)
         sites = Sites(machines, tmp_path)
@@ -89,11 +89,30 @@ async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:
     await sites.follow("snapshots", "Create, list and delete")
     await sites.follow("snapshots", "Back up with qemu-img")
     await sites.run_io("berlin", 0, "write -P 2 0 1M")
-    await sites.follow("backup", "Restore a disk image")
+    await sites.follow("backup", "Import a disk image")
     listed = await sites.run(Command("paris", "pairvol volume list"))
     (lun,) = re.findall(r"^db-restored +(\d+)", listed, re.MULTILINE)
     await sites.machines["berlin"].array.stop()
     await sites.run_io("paris", int(lun), "read -P 1 0 1M")
+
+
+async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> None:
+    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.run_io("berlin", 0, "write -P 8 0 1M")
+    await sites.follow("backup", "Schedule snapshots")
+    await sites.follow("backup", "Back up to a vault")
+    await sites.run(Command("berlin", "pairvol backup add shop --every 366d"))  # so that no point has the mistake
+    await sites.run(Command("berlin", "pairvol backup run shop"))
+    await sites.run_io("berlin", 0, "write -P 9 0 1M")
+    await sites.follow("backup", "Restore a recovery point")
+    await sites.run_io("paris", 0, "read -P 8 0 1M")
+    for site in ("berlin", "paris"):
+        await sites.machines[site].destroy()
+    await sites.follow("backup", "Recover from the loss of both sites")
+    await sites.run(Command("berlin", f"pairvol host add {_NODE1} --volume db"))
+    for site in ("oslo", "berlin"):
+        await sites.run_io(site, 0, "read -P 8 0 1M")
+        await sites.until_health(site, "HEALTHY")
 
 
 async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites) -> None:
@@ -120,7 +139,7 @@ async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites
 
 
 async def test_takeover_split_brain_and_failback(sites: Sites) -> None:
-    berlin, paris = (machine.array for machine in sites.machines.values())
+    berlin, paris = sites.machines["berlin"].array, sites.machines["paris"].array
     await sites.follow("running-two-sites", "Set up two sites")
     await sites.run(Command("berlin", "pairvol volume set db --active-passive --force"))
     await sites.until_health("berlin", "HEALTHY")
