@@ -258,7 +258,8 @@ class Context:
     async def _wait_for_first_connection(self) -> None:
         """Give sites that have just been set up and started a moment to connect, so that a script need not poll."""
         array, loop = self.array, asyncio.get_running_loop()
-        is_new = array.peer is None or array.peer.identity is None
+        is_vault = self._scheduler is not None and self._scheduler.vault_service is not None
+        is_new = not is_vault if array.peer is None else array.peer.identity is None
         if is_new and array.config.state_dir is not None and "site" in self.drop_ins.documents:
             deadline = loop.time() + FIRST_CONNECTION_SECONDS
             while (array.peer is None or array.peer.rpc is None) and loop.time() < deadline:  # noqa: ASYNC110 - no event

@@ -1,5 +1,6 @@
 """The health of backups and schedules, and its advice, on array processes."""
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -10,6 +11,7 @@ from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.health.report import Health, Kind
+from target.management.context import FIRST_CONNECTION_SECONDS
 from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, Installation, running_installation, scribble
 
 pytestmark = pytest.mark.slow
@@ -64,7 +66,8 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     for name in ("db", "log"):
         await berlin.manage("volume remove", name=name, force=True)
     await follow_advice(await wait_for_findings(paris, Kind.SCHEDULE_FAILED, Kind.SCHEDULE_FAILED), paris)
-    await oslo.manage("backup remove", name="shop")
+    async with asyncio.timeout(FIRST_CONNECTION_SECONDS):  # a vault must not wait for a second site
+        await oslo.manage("backup remove", name="shop")
     assert not (await wait_for_findings(oslo)).schedules
 
 
