@@ -2,13 +2,15 @@
 
 The client checks the certificate against the fingerprint in its token. Its first frame then has the protocol version
 and the token's secret. A transfer uses several connections, so one TCP window does not limit it on a long link.
+
+The vault sends an empty frame as a keepalive, so the client can tell a slow request from a vault that has hung.
 """
 
 import asyncio
 import hmac
 import logging
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Self, TypeVar
 
 from msgspec import Raw, msgpack
@@ -36,6 +38,9 @@ CONNECT_TIMEOUT_SECONDS = 5.0
 LIST_TIMEOUT_SECONDS = 15.0
 REQUEST_TIMEOUT_SECONDS = 300.0
 """The batches in flight need about half of this time on a link of 1 Mbit/s."""
+KEEPALIVE_SECONDS = 5.0
+SILENCE_TIMEOUT_SECONDS = 30.0
+"""How long a request waits for any bytes from the vault. Meanwhile, hosts pay for the snapshot of its transfer."""
 RETRY_DELAYS_SECONDS = (0.1, 1.0, 2.0, 4.0, 8.0)
 """The pauses between the attempts of a data request, which let a transfer outlast a short loss of the link."""
 MAX_CLIENTS = 256
@@ -57,21 +62,41 @@ class _Connection:
         self.abort = writer.transport.abort
 
     async def send(self, value: object) -> None:
+        self._write(value)
+        await self.writer.drain()
+
+    def _write(self, value: object) -> None:
         frame = bytearray(_LENGTH_BYTES)
         msgpack.Encoder().encode_into(value, frame, _LENGTH_BYTES)
         frame[:_LENGTH_BYTES] = (len(frame) - _LENGTH_BYTES).to_bytes(_LENGTH_BYTES)
         self.writer.write(frame)
-        await self.writer.drain()
 
-    async def receive(self, kind: type[_T], max_bytes: int) -> _T:
-        if (length := int.from_bytes(await self._reader.readexactly(_LENGTH_BYTES))) > max_bytes:
+    async def send_keepalives(self) -> None:
+        while True:
+            await asyncio.sleep(KEEPALIVE_SECONDS)
+            if not (self.writer.is_closing() or self.writer.transport.get_write_buffer_size()):
+                self.writer.write(bytes(_LENGTH_BYTES))
+
+    async def receive(self, kind: type[_T], max_bytes: int, on_bytes: Callable[[], None] | None = None) -> _T:
+        """Return the next frame. With ``on_bytes``, skip keepalives, and call it whenever anything arrives."""
+        while not (length := int.from_bytes(await self._reader.readexactly(_LENGTH_BYTES))) and on_bytes:
+            on_bytes()
+        if length > max_bytes:
             raise ValueError("a frame is too long")
-        return _decode(await self._reader.readexactly(length), kind)
+        pieces = []
+        while length:
+            if not (piece := await self._reader.read(length)):
+                raise EOFError
+            if on_bytes:
+                on_bytes()
+            pieces.append(piece)
+            length -= len(piece)
+        return _decode(b"".join(pieces), kind)
 
-    async def call(self, request: object, kind: type[_T]) -> _T:
+    async def call(self, request: object, kind: type[_T], on_bytes: Callable[[], None] | None = None) -> _T:
         """Send a request, and return its result. Raises the vault's UserError."""
-        await self.send(request)
-        failure, result = await self.receive(tuple[Failure | None, Raw], _MAX_REPLY_BYTES)
+        self._write(request)  # without a wait, so that the keepalives are read while a slow link sends it
+        failure, result = await self.receive(tuple[Failure | None, Raw], _MAX_REPLY_BYTES, on_bytes)
         if failure is not None:
             raise UserError(make_printable(failure.problem), fix=make_printable(failure.fix))
         return _decode(result, kind)
@@ -105,11 +130,18 @@ class VaultClient:
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
         delays = iter(RETRY_DELAYS_SECONDS if spec.name in [each.name for each in _REPEATABLE] else ())
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + (LIST_TIMEOUT_SECONDS if spec.name == LIST.name else REQUEST_TIMEOUT_SECONDS)
+
+        def extend_timeout() -> None:
+            timeout.reschedule(min(deadline, clock() + SILENCE_TIMEOUT_SECONDS))
+
         try:
-            async with asyncio.timeout(LIST_TIMEOUT_SECONDS if spec.name == LIST.name else REQUEST_TIMEOUT_SECONDS):
+            async with asyncio.timeout(None) as timeout:
+                extend_timeout()
                 while True:
                     try:
-                        return await self._attempt(spec, request)
+                        return await self._attempt(spec, request, extend_timeout)
                     except (OSError, EOFError):
                         self._close_idle()
                         if (delay := next(delays, None)) is None:
@@ -123,10 +155,13 @@ class VaultClient:
                 fix="check that its array runs, and that this port is open",
             ) from None
 
-    async def _attempt(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
-        connection = self._idle.pop() if self._idle else await asyncio.wait_for(self._open(), CONNECT_TIMEOUT_SECONDS)
+    async def _attempt(
+        self, spec: CommandSpec[RequestT, ResultT], request: RequestT, on_bytes: Callable[[], None]
+    ) -> ResultT:
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            connection = self._idle.pop() if self._idle else await self._open()
         try:
-            result = await connection.call((spec.name, request), spec.result)
+            result = await connection.call((spec.name, request), spec.result, on_bytes)
         except BaseException:
             connection.abort()
             raise
@@ -205,9 +240,7 @@ class VaultServer:
                 await self._authenticate(connection, host)
             self._unauthenticated.discard(host, connection)
             _admit(self._authenticated, host, connection)
-            while True:
-                name, request = await connection.receive(tuple[str, Raw], _MAX_REQUEST_BYTES)
-                await connection.send(await self._execute(name, request, host))
+            await self._serve_requests(connection, host)
         except (OSError, EOFError, ValueError) as error:
             log.debug("vault: connection from %s ended: %s", host, describe_network_error(error))
         finally:
@@ -215,6 +248,15 @@ class VaultServer:
             self._connections.remove(connection)
             self._unauthenticated.discard(host, connection)
             self._authenticated.discard(host, connection)
+
+    async def _serve_requests(self, connection: _Connection, host: str) -> None:
+        keepalives = asyncio.create_task(connection.send_keepalives())
+        try:
+            while True:
+                name, request = await connection.receive(tuple[str, Raw], _MAX_REQUEST_BYTES)
+                await connection.send(await self._execute(name, request, host))
+        finally:
+            keepalives.cancel()
 
     async def _authenticate(self, connection: _Connection, host: str) -> None:
         try:
