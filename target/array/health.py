@@ -49,7 +49,7 @@ from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
 from target.array.volumes import ServedVolumes
-from target.configuration.volumes import VolumeConfig
+from target.configuration.volumes import RESTORING, VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
 from target.replication.data_path.status_report import build_pair_status, get_host_service
 from target.replication.link.tls import list_expiry_dates
@@ -407,7 +407,9 @@ class HealthMonitor:
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_lun_sessions=_count_stale_hosts(unit),
-            unfinished_command=None if config.pending is None or has_catalog_problem else config.pending.command,
+            unfinished_command=None
+            if config.pending is None or config.pending in RESTORING or has_catalog_problem
+            else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
             restore_command="" if restore is None else f"pairvol snapshot restore {restore.scope} {restore.name}",

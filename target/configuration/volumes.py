@@ -47,10 +47,18 @@ class Pending(Enum):
     REPLACE = "replace"
     """``volume set`` has deleted the pair of this S-VOL, and will overwrite it with a new one."""
     REMOVE = "remove"
+    RESTORE = "restore"
+    """``backup restore`` or ``backup promote`` is filling the new file."""
+    RESTORED = "restored"
+    """All volumes of that restore have their data, and are about to be shown."""
 
     @property
     def command(self) -> VolumeVerb:
         return {Pending.REMOVE: VolumeVerb.REMOVE, Pending.REPLACE: VolumeVerb.SET}.get(self, VolumeVerb.ADD)
+
+
+RESTORING = (Pending.RESTORE, Pending.RESTORED)
+"""The marks that need no operator, because the restore or the next start resolves them."""
 
 
 def check_name(text: str, where: str) -> str:

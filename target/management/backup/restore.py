@@ -1,12 +1,12 @@
 """The commands ``backup restore`` and ``backup promote``. [IO]
 
-Both first download the recovery point to a place that no host sees, and verify its checksum. An existing command then
-does the rest: ``volume add`` for new files, or ``snapshot restore`` for a snapshot that has received the differences.
+Both first download the recovery point to a place that no host sees, and verify its checksum. That place is either new
+hidden volumes, or a snapshot that receives the differences, and that ``snapshot restore`` then restores.
 """
 
 import os
 from collections.abc import Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,7 +24,6 @@ from storage_model.management.backup import (
 from storage_model.management.catalog import VolumeSettings
 from storage_model.management.plan import Plan
 from storage_model.management.snapshot import RestoreRequest
-from storage_model.management.volumes import VolumeAddRequest
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.snapshot import RestoreSize, SnapshotKind, SnapshotState
 from target.array.served_volume import ServedVolume
@@ -32,17 +31,18 @@ from target.array.snapshots.operations import check_consistent
 from target.backup.copier import Copier, measure_data
 from target.backup.images import SnapshotImage, VaultImage, VolumeImage
 from target.backup.transfer import download, explain_damage, temporary_snapshot
-from target.configuration.volumes import check_name
+from target.configuration.volumes import Pending, check_name
+from target.management.backup.restored_volumes import settle_volumes, show_volumes
 from target.management.backup.scheduler import describe_source
 from target.management.backup.schedules import connect, require_vault
 from target.management.catalog.change import CatalogChange
+from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, handles
 from target.management.restore import plan_rollback, restore_snapshot
 from target.management.snapshots import check_disks_respond, report_while
 from target.management.space import list_store_needs
-from target.management.volume.add import plan_inherited_hosts
+from target.management.volume.add import choose_local_lun, describe_result, plan_inherited_hosts
 from target.management.volume.facts import inspect_sites, open_volume
-from target.management.volume.partial_file import add_filled_volume, name_partial, open_partial
 from target.volumes.store_access import access_store
 
 DOWNLOADED_PREFIX = "backup-"
@@ -121,24 +121,45 @@ async def _add_volumes(
     for shape, path in paths.items():
         scan = measure_data(VaultImage(vault, point.name, point.id, shape.name), shape.size_bytes)
         data_bytes = await report_while(context, scan, lambda: f"measuring {_describe(point)}")
-        space = await list_store_needs(context.array, name_partial(path), data_bytes)
+        space = await list_store_needs(context.array, path, data_bytes)
         plan += Plan((f"add volume {names[shape]} in {path}, with the data of {_describe(point)}",), space=space)
         (here,) = await inspect_sites([context], names[shape])
         plan += plan_inherited_hosts(CatalogChange(context, None), names[shape], [here], here)
     await context.present(plan)
-    async with AsyncExitStack() as stack:
-        files = {
-            shape: await open_partial(stack, path, shape.size_bytes, shape.block, should_resume=True)
-            for shape, path in paths.items()
-        }
-        await _download(context, vault, point, {key.name: VolumeImage(key.size_bytes, files[key]) for key in files})
-        for file in files.values():
-            await report_while(context, file.close(), lambda: "flushing the new volumes")
-        added = []
+    volumes: dict[VolumeShape, VolumeDropIn] = {}
+    try:
+        for shape in point.volumes:
+            async with context.this_site():
+                volumes[shape] = await _create_hidden(context, point, shape, request)
+        await _fill(context, vault, point, names)
         with context.job.protected():
-            for shape, path in paths.items():
-                added.append(await add_filled_volume(context, path, VolumeAddRequest(names[shape], block=shape.block)))
+            await show_volumes(list(volumes.values()))
+    except BaseException:
+        with context.job.protected():
+            await settle_volumes(list(volumes.values()))
+        raise
+    added = [describe_result(name, [], await inspect_sites([context], name)) for name in names.values()]
     return BackupRestoreResult(point, tuple(added))
+
+
+async def _create_hidden(
+    context: Context, point: RecoveryPoint, shape: VolumeShape, request: PromoteRequest
+) -> VolumeDropIn:
+    """Add an empty volume. Name and file are checked again, because the plan was made without the lock."""
+    volume = open_volume(context, _choose_name(context, point, shape, request.new_name))
+    path = await _choose_file(context, volume.name, shape, request.directory)
+    settings = VolumeSettings(await choose_local_lun(context, volume.name), shape.size_bytes, shape.block)
+    await volume.create(settings, {"file": str(path), "pending": Pending.RESTORE.value}, is_hidden=True)
+    return volume
+
+
+async def _fill(context: Context, vault: VaultAccess, point: RecoveryPoint, names: Mapping[VolumeShape, str]) -> None:
+    served = {shape: context.array.volumes[name] for shape, name in names.items()}
+    await _download(
+        context, vault, point, {key.name: VolumeImage(key.size_bytes, served[key].filter) for key in served}
+    )
+    for volume in served.values():
+        await report_while(context, volume.flush_and_stamp(should_flush=True), lambda: "flushing the new volumes")
 
 
 def _choose_name(context: Context, point: RecoveryPoint, shape: VolumeShape, new_name: str | None) -> str:

@@ -31,9 +31,11 @@ from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
 from target.backup.transfer import Upload
 from target.configuration.config import ArrayConfig
+from target.management.backup.restored_volumes import settle_volumes
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.catalog.shared import SharedCatalog
+from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.setup.token import VaultToken
 from target.management.setup.vault_settings import load_settings
 from target.replication.data_path.host_access import AccessCase, classify_access
@@ -313,14 +315,17 @@ class Scheduler:
         self._tasks = RunningTasks()
         self.snapshots: dict[str, _SnapshotJob] = {}
         self.backups: dict[str, BackupJob] = {}
+        hidden = (each.name for each in reloader.config.volumes if each.pending is not None)
+        self._hidden_at_start = [VolumeDropIn(array, reloader, name) for name in hidden]
         settings = load_settings(reloader.drop_ins.store)
         self.vault_service = None if settings is None else VaultService(array, reloader, settings)
 
     async def start(self) -> None:
-        """Listen as a vault, and start to follow the schedules. Raises UserError."""
+        """Listen as a vault, follow the schedules, and settle an interrupted restore. Raises UserError."""
         if self.vault_service is not None:
             await self.vault_service.start()
         self._tasks.add(asyncio.create_task(self._run()))
+        self._tasks.add(asyncio.create_task(settle_volumes(self._hidden_at_start)))
 
     async def stop(self) -> None:
         await self._tasks.stop()

@@ -185,7 +185,7 @@ class VolumeDropIn:
             "physical": settings.physical,
             "provisioning": "thin" if settings.is_thin else "full",
             "quorum": settings.is_quorum,
-            "pending": pending and pending.value,
+            "pending": store.get("pending", pending and pending.value),
         }
         try:
             await self._write({"volumes": [entry], **({} if origin is None else self._render_pair(settings, origin))})

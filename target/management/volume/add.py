@@ -25,7 +25,15 @@ from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.configuration.device_profiles.files import SHIPPED, attach_device_profile
 from target.configuration.lun_history import first_free
 from target.configuration.schema import Document, Origin, read_table, write_table
-from target.configuration.volumes import MAX_LUN, Pending, VolumeConfig, check_name, list_add_options, parse_volume_size
+from target.configuration.volumes import (
+    MAX_LUN,
+    RESTORING,
+    Pending,
+    VolumeConfig,
+    check_name,
+    list_add_options,
+    parse_volume_size,
+)
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import probe_file_data
@@ -245,6 +253,8 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     name, where = request.name, f"volume {request.name} exists at {site.facts.name}"
     if volume.is_offline:
         raise UserError(f"{where}, but is offline", fix="see pairvol health")
+    if volume.pending in RESTORING:
+        raise UserError(f"{where}, and is being restored", fix="see pairvol job list")
     found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
     wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
@@ -395,6 +405,14 @@ async def _add_local(
         return describe_result(volume.name, [here], await inspect_sites([context], volume.name))
 
 
+async def choose_local_lun(context: Context, name: str) -> int:
+    """Return a LUN for a new local volume, which is free at a connected peer too."""
+    sites = list(await inspect_sites([context], name))
+    with suppress(UserError):
+        sites += await inspect_sites([context.peer], name)
+    return _choose_lun(CatalogChange(context, None), sites, name, None)
+
+
 def check_not_in_catalog(change: CatalogChange, name: str) -> None:
     if name in change.catalog.volumes:
         peer = change.context.array.config.peer_site_name
@@ -502,6 +520,8 @@ def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings
     if len({(each.block, each.is_thin, each.is_quorum) for each in (volume.settings, settings)}) > 1:
         problem = f"{where} has another block size, provisioning or quorum setting"
         raise UserError(problem, fix=f"if its data is not needed, first run pairvol volume remove {name} there")
+    if volume.pending in RESTORING:
+        raise UserError(f"{where} is being restored", fix="see pairvol job list")
     if volume.pending is Pending.REMOVE:
         raise UserError(f"the removal of {where} was interrupted", fix=f"first run pairvol volume remove {name} there")
     if volume.reserved_by and volume.has_pair:

@@ -43,7 +43,7 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     await context.present(Plan((f"copy {source} to {path}",)) + await _plan(context, request, settings, data_bytes))
     async with AsyncExitStack() as stack:
         geometry = settings.size_bytes, settings.block
-        file = await open_partial(stack, path, *geometry, should_resume=False, is_thin=settings.is_thin)
+        file = await open_partial(stack, path, *geometry, is_thin=settings.is_thin)
         await report_while(context, image.copy_to(file.path), lambda: f"importing {source}: {image.copied_percent}%")
         await file.close()
         return await add_filled_volume(context, path, request)

@@ -1,4 +1,4 @@
-"""The file of a new volume, which has a temporary name until a restore or an import has filled it. [IO]"""
+"""The file of a new volume, which has a temporary name until an import has filled it. [IO]"""
 
 import fcntl
 import os
@@ -23,18 +23,17 @@ def name_partial(path: Path) -> Path:
 
 
 async def open_partial(
-    stack: AsyncExitStack, path: Path, size_bytes: int, block: int, *, should_resume: bool, is_thin: bool = True
+    stack: AsyncExitStack, path: Path, size_bytes: int, block: int, *, is_thin: bool = True
 ) -> FileVolume:
     """Open and lock the temporary file for ``path``, and delete it when ``stack`` closes. Raises UserError or OSError.
 
-    It contains zeros or, with ``should_resume``, the data that a crashed command has left in a file of this size.
+    It contains zeros, also if a crashed command has left one.
     """
 
     def open_file() -> FileVolume:
         with suppress(FileNotFoundError, BlockingIOError), temporary.open("rb") as old:
             fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)  # FileVolume.open reports the file of a running command
-            if not should_resume or temporary.stat().st_size != size_bytes:
-                _delete(temporary)
+            _delete(temporary)
         return FileVolume.open(temporary, size_bytes, block, create=True, thin=is_thin)
 
     def discard(file: FileVolume) -> None:
