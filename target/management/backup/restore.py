@@ -33,7 +33,7 @@ from target.backup.images import SnapshotImage, VaultImage, VolumeImage
 from target.backup.transfer import download, explain_damage, temporary_snapshot
 from target.configuration.volumes import Pending, check_name
 from target.management.backup.restored_volumes import settle_volumes, show_volumes
-from target.management.backup.scheduler import describe_source
+from target.management.backup.scheduler import describe_source, index_members
 from target.management.backup.schedules import connect, require_vault
 from target.management.catalog.change import CatalogChange
 from target.management.catalog.volume_drop_in import VolumeDropIn
@@ -195,6 +195,13 @@ def _require_volume(context: Context, point: RecoveryPoint, shape: VolumeShape) 
     if (name := _find_volume(context, shape)) is None:
         raise UserError(f"{_describe(point)} includes volume {shape.name}, which no longer exists", fix=fix)
     present = describe_source(volume := context.array.volumes.require(name))
+    if volume not in index_members(context.array).get(point.name, ()):
+        raise UserError(
+            f"{_describe(point)} includes a volume {name}, but the present one is not in that group", fix=fix
+        )
+    backup, config = context.catalog.version.catalog.backups.get(point.name), context.array.config
+    if volume.pair is None and backup is not None and backup.site != config.serial:
+        raise UserError(f"{_describe(point)} belongs to another volume {name}, at {config.peer_site_name}", fix=fix)
     if present.size_bytes < shape.size_bytes or present.block != shape.block or volume.config.write_protected:
         needs = f"a writable volume {name} of {format_exact_size(shape.size_bytes)}, with blocks of {shape.block} bytes"
         raise UserError(f"{_describe(point)} needs {needs}", fix=fix)
