@@ -7,7 +7,7 @@ The catalog has nothing that belongs to one site alone: the paths of backing sto
 replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which are in the epochs of the pairs.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from typing import Annotated, NamedTuple, TypeVar
@@ -18,6 +18,7 @@ from storage_model.formats import Stored, Unsigned
 from storage_model.management.witness import WitnessSettings
 
 _T = TypeVar("_T")
+_ScheduleT = TypeVar("_ScheduleT", bound="Schedule")
 
 
 class Mode(StrEnum):
@@ -240,8 +241,20 @@ class Catalog(Stored, frozen=True):
         served_at = tuple(site for site in sites if site != removal.hidden_at)
         kept_at = self.kept | ({name: served_at} if served_at else {})
         return replace(
-            self, volumes=_omit(self.volumes, name), sizes=_omit(self.sizes, name), kept=kept_at, hosts=hosts
+            self._with_schedules_at(name, (removal.source,) if removal.source else served_at),
+            volumes=_omit(self.volumes, name),
+            sizes=_omit(self.sizes, name),
+            kept=kept_at,
+            hosts=hosts,
         )
+
+    def _with_schedules_at(self, name: str, sites: Sequence[str]) -> "Catalog":
+        """Let the schedules of a volume that becomes local run at one of the ``sites`` that keep its data."""
+
+        def move(schedule: _ScheduleT | None) -> _ScheduleT | None:
+            return replace(schedule, site=sites[0]) if schedule and sites and schedule.site not in sites else schedule
+
+        return self.with_schedule(name, move(self.schedules.get(name))).with_backup(name, move(self.backups.get(name)))
 
     def without_local_volume(self, site: str, name: str) -> "Catalog":
         """Forget a local volume of ``site``, so that a later volume with its name does not inherit its hosts."""
@@ -261,7 +274,10 @@ class Catalog(Stored, frozen=True):
         catalog = self
         for name in (name for name, entry in self.volumes.items() if entry.removal is not None):
             catalog = catalog.without_volume(name)
-        catalog = replace(catalog, volumes={}, sizes={}).without_local_volumes(site, ())
+        schedules = {name: each for name, each in catalog.schedules.items() if each.site != site}
+        backups = {name: each for name, each in catalog.backups.items() if each.site != site}
+        catalog = replace(catalog, volumes={}, sizes={}, schedules=schedules, backups=backups)
+        catalog = catalog.without_local_volumes(site, ())
         return catalog.with_hosts(
             {name: replace(host, near="") for name, host in catalog.hosts.items() if host.near == site}
         )

@@ -138,6 +138,8 @@ class _Job(ABC, Generic[_ScheduleT]):
 
     def _is_active(self, members: Sequence[ServedVolume]) -> bool:
         control, array = members[0].control if members else None, self._array
+        if control is not None and control.replica.role is PairRole.SMPL and control.replica.record.committed.epoch:
+            return False  # the pair was deleted, and nothing says which of its two volumes the hosts use
         if control is None or control.replica.role is PairRole.SMPL:
             return self.schedule.site == array.config.serial or array.peer is None
         is_primary = classify_access(control.replica) in (AccessCase.P_VOL, AccessCase.P_VOL_FENCE_LEVEL)

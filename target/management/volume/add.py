@@ -366,6 +366,13 @@ def check_names(context: Context, sites: Sequence[InspectedSite], name: str, set
     if any(pair.group == group and pair.is_stretched is not (settings.mode is Mode.STRETCHED) for pair in others):
         other = Mode.REPLICATED if settings.mode is Mode.STRETCHED else Mode.STRETCHED
         raise UserError(f"group {group} consists of {other} volumes", fix=f"use {other.option}, or another --group")
+    catalog = context.catalog.version.catalog
+    for table, command in (
+        (catalog.schedules, f"snapshot schedule {name} --off"),
+        (catalog.backups, f"backup remove {name}"),
+    ):
+        if group != name and name in table and group in table:
+            raise UserError(f"both volume {name} and group {group} have a schedule", fix=f"first run pairvol {command}")
 
 
 async def _add_local(

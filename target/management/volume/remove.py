@@ -282,6 +282,16 @@ def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
         )
 
 
+def _list_schedule_losses(change: CatalogChange, name: str, old_group: str, new_group: str) -> list[Loss]:
+    """Return the schedules that a volume leaves. It keeps those of its own name, unless a group keeps that name."""
+    remains = any(each.group == old_group and each.volume != name for each in change.context.reloader.config.pairs)
+    return [
+        Loss(LossKind.REDUNDANCY, f"the {noun} of {old_group} no longer include volume {name}")
+        for noun, table in (("scheduled snapshots", change.catalog.schedules), ("backups", change.catalog.backups))
+        if old_group in table and old_group != new_group and (remains or old_group != name)
+    ]
+
+
 async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite], name: str) -> None:
     replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
     (here, own), *others = replicas
@@ -298,6 +308,7 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
     dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (
         Loss(LossKind.REDUNDANCY, f"volume {name} exists only at {here.facts.name}"),
+        *_list_schedule_losses(change, name, own.settings.group, ""),
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
     plan = Plan((f"make volume {name} a local volume at {here.facts.name}",), losses)
@@ -345,6 +356,7 @@ async def _replicate_again(
     duration = "for a moment" if settings.mode is Mode.STRETCHED else "as long as that is the passive one"
     losses = (
         Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
+        *_list_schedule_losses(change, name, p_vol.settings.group, settings.group),
         *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(
             Loss(LossKind.SNAPSHOTS, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
