@@ -34,6 +34,7 @@ from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import PointOrigin, SnapshotKind, SnapshotRecord, find_problem
+from storage_model.volume import SpaceExhausted
 from target.backup.copier import Copier, format_checksum, select_all
 from target.backup.images import Image, SnapshotImage, VolumeImage
 from target.runtime.background_tasks import BackgroundTasks, RunningTasks
@@ -46,6 +47,8 @@ log = logging.getLogger("pairvol.backup")
 MAX_BACKUPS = 1024
 READ_LEASE_SECONDS = 300.0
 """How long a read keeps its recovery point from expiring, so that a restore can finish."""
+_SHORTAGE_PAUSE_FACTOR = 10
+"""A transfer that did not fit is refused for this many times its duration, unless more space is free."""
 
 StoredPoint: TypeAlias = Sequence[tuple[SnapshotRecord, PointOrigin]]
 """The snapshot of each volume of one recovery point."""
@@ -78,6 +81,16 @@ class _Transfer:
 
 
 @dataclass(slots=True)
+class _Shortage:
+    """The ``error`` of the transfer ``id``, which needed more than ``length_bytes``. It counts ``until`` that time."""
+
+    id: str
+    error: Exception
+    length_bytes: int
+    until: float
+
+
+@dataclass(slots=True)
 class _Backup:
     """The volatile state of the backup of one group."""
 
@@ -87,6 +100,7 @@ class _Backup:
     writes: RunningTasks = field(default_factory=RunningTasks)
     received_bytes: int = 0
     """The data that has arrived since the newest point."""
+    shortage: _Shortage | None = None
 
     async def end_transfer(self) -> None:
         """Reject further writes, and wait for those in flight."""
@@ -170,7 +184,7 @@ class Vault:
             for record, origin in point:
                 if (origin.id, origin.volume) == (request.id, request.volume):
                     return record
-        raise _explain_missing(request)
+        raise self._explain_ended(request)
 
     def _open_record(self, record: SnapshotRecord) -> SnapshotImage:
         return SnapshotImage(record.size_bytes, self._snapshots.get_snapshots(record.volume), record.number)
@@ -231,14 +245,16 @@ class Vault:
             await backup.end_transfer()
             await self.expire(request.name)
             volumes = {each.name: await self._storage.provide(request.name, each) for each in request.volumes}
-            images, bases = {}, {}
+            images, bases, shortage = {}, {}, backup.shortage
+            needed_bytes = shortage.length_bytes if shortage and self._clock() < shortage.until else REGION_BYTES
             for name, volume in volumes.items():
                 self._snapshots.check_can_create(volume, "", SnapshotKind.RECOVERY_POINT)
                 images[name] = VolumeImage((store := self._snapshots.volumes[volume]).size_bytes, store)
-                await self._storage.check_space(volume, REGION_BYTES)
+                await self._storage.check_space(volume, needed_bytes)
                 if base := await self._choose_base(volume, request.tracked.get(name, "")):
                     bases[name] = base
             backup.transfer = _Transfer(request, self._new_id(), self._clock(), volumes, images)
+            backup.shortage = None
             return Begun(backup.transfer.id, bases)
 
     async def _choose_base(self, volume: str, tracked: str) -> Base | None:
@@ -260,8 +276,14 @@ class Vault:
 
     def _require_transfer(self, request: PointRequest) -> _Transfer:
         if (transfer := self._find_transfer(request)) is None:
-            raise _explain_missing(request)
+            raise self._explain_ended(request)
         return transfer
+
+    def _explain_ended(self, request: PointRequest) -> Exception:
+        shortage = self._backups[request.name].shortage if request.name in self._backups else None
+        return (
+            shortage.error.with_traceback(None) if shortage and shortage.id == request.id else _explain_missing(request)
+        )
 
     async def _write(self, request: WriteRequest) -> Done:
         transfer, regions, data = self._require_transfer(request), request.regions, request.data
@@ -278,8 +300,29 @@ class Vault:
             backup.received_bytes += len(data or b"")
 
         backup.writes.add(task := create_task(write()))
-        await shield(task)  # a cancelled write could land during the next transfer
+        try:
+            await shield(task)  # a cancelled write could land during the next transfer
+        except (UserError, SpaceExhausted) as error:
+            await self._discard(backup, transfer, error)
+            raise
         return Done()
+
+    async def _discard(self, backup: _Backup, transfer: _Transfer, error: Exception) -> None:
+        """Free the space of a transfer that does not fit, because it would also stop all other backups."""
+        async with backup.lock:
+            if backup.transfer is not transfer:
+                return
+            until = self._clock() + _SHORTAGE_PAUSE_FACTOR * (self._clock() - transfer.started_at)
+            backup.shortage = shortage = _Shortage(transfer.id, error, protocol.BATCH_REGIONS * REGION_BYTES, until)
+            await backup.end_transfer()
+            shortage.length_bytes += backup.received_bytes
+            backup.received_bytes = 0
+            for name, volume in transfer.volumes.items():
+                image, chain = transfer.images[name], self._snapshots.get_snapshots(volume)
+                points = [each.number for each in self._snapshots.list_records(volume=volume) if each.is_usable]
+                for extent in await chain.list_changes(points[-1]) if points else [(0, image.size_bytes)]:
+                    await image.volume.unmap(*extent)  # the points already have their own copies of these regions
+                await image.volume.flush()
 
     async def _commit(self, request: CommitRequest) -> RecoveryPoint:
         self._require_transfer(request)
