@@ -27,11 +27,15 @@ class SiteReplaceResult(Message, frozen=True):
     address: str | None = None
     link_port: int | None = None
     external_volumes: tuple[str, ...] = ()
+    vaults: tuple[str, ...] = ()
+    """The vaults whose tokens the old machine has."""
 
 
 class SiteRemoveResult(Message, frozen=True):
     site: str
     survivor: str
+    vaults: tuple[str, ...] = ()
+    """The vaults whose tokens the old machine has."""
 
 
 SITE_REMOVE = CommandSpec("site remove", SiteRequest, SiteRemoveResult, local_only=True)

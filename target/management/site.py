@@ -69,7 +69,7 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
             _check_array_is_waiting(peer, lost)
             await context.present(Plan((retirement,), losses))
             await accept_replacement(context)
-            return SiteReplaceResult(lost, context.site, "rebuilding")
+            return SiteReplaceResult(lost, context.site, "rebuilding", vaults=_list_vaults(context))
         check_not_overridden(context, ("peer", "ca_file"))
         actions = (f"issue a token, whose use will {retirement}", "replace the administrator's secret at that time")
         await context.present(Plan(actions, losses))
@@ -80,7 +80,13 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
     paired = filter(config.is_paired, config.volumes)
     external = tuple(volume.name for volume in paired if volume.file is None or PurePath(volume.file).is_absolute())
     address = config.remote_copy.peer
-    return SiteReplaceResult(lost, context.site, "invited", token.encode(), token.expires_at, *address, external)
+    return SiteReplaceResult(
+        lost, context.site, "invited", token.encode(), token.expires_at, *address, external, _list_vaults(context)
+    )
+
+
+def _list_vaults(context: Context) -> tuple[str, ...]:
+    return tuple(sorted({each.vault for each in context.catalog.version.catalog.backups.values()}))
 
 
 @handles(SITE_LIST)
@@ -116,6 +122,7 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
         actions = f"lock {name} out, and remove the link", "replace the administrator's secret"
         loss = Loss(LossKind.REDUNDANCY, f"no volume could be replicated until an empty site joins in place of {name}")
         await context.present(Plan(actions, (loss,)))
+        vaults = _list_vaults(context)
         with context.job.protected():
             await asyncio.to_thread(_prepare_next_join, SiteDirectory(context.drop_ins.store.state_dir), link)
             await peer.replacement.retire_peer()
@@ -126,7 +133,7 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
             await context.apply({"link": None})
             await context.drop_ins.write_secret(PEER_CERTIFICATE, None)
             await context.reloader.remove_unused_secrets(GENERATED_FILES)
-    return SiteRemoveResult(name, context.site)
+    return SiteRemoveResult(name, context.site, vaults)
 
 
 def _prepare_next_join(directory: SiteDirectory, link: Document) -> None:

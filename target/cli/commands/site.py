@@ -50,14 +50,14 @@ def _format_replace(result: SiteReplaceResult) -> str:
     if result.status == "rebuilding":
         return (
             f"{site} has been replaced, and {survivor} is copying the volumes to it; follow with pairvol status --watch"
-        )
+        ) + _advise_rotation(result)
     expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result.expires_at))
     lines = [
         f"On the new machine, run this with its address. The token works once, until {expiry}:",
         f"  pairvol join {site} --address {result.address} {result.token}",
         f"Then start pairvol serve there. {survivor} copies all volumes to it, and locks the old machine out.",
         "The administrator's secret changes at that time; run pairvol config profile again for remote administration.",
-        f"If {site} returns before, the token is void.",
+        f"If {site} returns before, the token is void.{_advise_rotation(result)}",
     ]
     if volumes := result.external_volumes:
         options = " ".join(f"--file {name}=PATH" for name in volumes)
@@ -69,6 +69,13 @@ def _format_removal(result: SiteRemoveResult) -> str:
     return (
         f"{result.site} is removed, and {result.survivor} has a new administrator's secret.\n"
         f"To keep using {result.site} alone, run there: pairvol site remove {result.survivor} --force"
+    ) + _advise_rotation(result)
+
+
+def _advise_rotation(result: SiteReplaceResult | SiteRemoveResult) -> str:
+    return "".join(
+        f"\nThe old machine can read and add backups at {vault}, until you run there: pairvol backup vault --rotate"
+        for vault in result.vaults
     )
 
 
