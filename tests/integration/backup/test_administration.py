@@ -1,0 +1,146 @@
+"""Backups of a group under the failures and changes that the command matrix, with its single volume, cannot show."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite
+from scripts.harness.waiting import wait_until
+from storage_model.errors import UserError
+from storage_model.options.address import Address
+from target.faults.proxy import LinkProxy
+from target.management.setup.token import VaultToken
+from tests.matrix.installation import run_tool
+from tests.support.backups import (
+    RARELY,
+    SECONDS,
+    SIZE_BYTES,
+    Installation,
+    read_all,
+    running_installation,
+    scribble,
+    using,
+)
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def installation(tmp_path: Path) -> AsyncIterator[Installation]:
+    async with running_installation(tmp_path) as started:
+        yield started
+
+
+async def wait_for_copies(site: ManagedSite, *marks: str) -> None:
+    """Wait until the volumes ``copy-*`` have these pending ``marks``, and no others have a file."""
+
+    async def has_them() -> bool:
+        rows = [each for each in (await site.manage("volume list"))["volumes"] if each["name"].startswith("copy-")]
+        return tuple(each["pending"] for each in rows) == marks and len([*site.state.glob("copy-*.img")]) == len(marks)
+
+    await wait_until(has_them, within=SECONDS, what=f"copies with the marks {marks}")
+
+
+async def test_interrupted_restore_leaves_all_volumes_or_none(installation: Installation) -> None:
+    berlin, token = installation.sites.berlin, VaultToken.decode(installation.token)
+    await scribble(berlin, "log", 0, SIZE_BYTES)
+    data, _, link = await read_all(berlin, "db", "log"), await installation.add_backup(), LinkProxy(token.address)
+    link.bytes_per_second, slow = 32 << 10, replace(token, address=Address(*await link.listen())).encode()
+    for is_killed in (False, True):
+        restore = asyncio.create_task(berlin.manage("backup restore", name="shop", new_name="copy", token=slow))
+        await wait_for_copies(berlin, "restore", "restore")
+        with pytest.raises(UserError, match="is being restored"):
+            await berlin.manage("volume add", name="copy-log")
+        with pytest.raises(UserError, match="already has a volume or group copy-db"):
+            await berlin.manage("backup restore", name="shop", new_name="copy")
+        if is_killed:
+            await berlin.kill()
+            await berlin.start()
+        else:
+            await berlin.cli("job", "cancel", str((await berlin.manage("job list"))["jobs"][0]["id"]))
+        await asyncio.gather(restore, return_exceptions=True)
+        await wait_for_copies(berlin)
+    await link.close()
+
+    await berlin.manage("backup restore", name="shop", new_name="copy")
+    await berlin.kill()
+    drop_in = next(berlin.state.glob("config.d/*copy-log*"))  # as if only copy-db had been shown
+    drop_in.write_text(drop_in.read_text() + 'pending = "restored"\n')
+    await berlin.start()
+    await wait_for_copies(berlin, "", "")
+    assert await read_all(berlin, "copy-db", "copy-log") == data
+
+
+async def test_volume_that_leaves_its_group_is_announced_and_not_restored(installation: Installation) -> None:
+    berlin, paris, _ = installation.sites.berlin, installation.sites.paris, await installation.add_backup()
+    for change in ({"mode": "local"}, {"group": "other"}):
+        with pytest.raises(UserError, match="the backups of shop no longer include volume log"):
+            await berlin.manage("volume set", name="log", **change)
+    await berlin.manage("volume set", name="log", mode="local", force=True)
+    with pytest.raises(UserError, match=r"log, but the present one is not in that group.*--as"):
+        await berlin.manage("backup restore", name="shop", force=True)
+
+    await installation.add_backup("log")
+    with pytest.raises(UserError, match="first run pairvol backup remove log"):
+        await berlin.manage("volume set", name="log", mode="active/active", group="shop")
+    await paris.manage("volume add", name="log", size=str(SIZE_BYTES))
+    with pytest.raises(UserError, match="belongs to another volume log, at berlin"):
+        await paris.manage("backup restore", name="log", force=True)
+
+
+async def test_schedule_stays_with_the_data_and_ends_with_a_removed_site(installation: Installation) -> None:
+    berlin, paris = installation.sites.berlin, installation.sites.paris
+    await paris.manage("volume add", name="own", size="1M")
+    for name in ("db", "log", "own"):
+        await paris.manage("backup add", name=name, token=installation.token, every=RARELY)
+    await berlin.manage("volume set", name="db", mode="local", force=True)
+    await berlin.manage("backup run", name="db")
+
+    assert (await berlin.cli("cci", "pairsplit", "-S", "log")).status == 0
+    with pytest.raises(UserError, match="paris is not the primary site"):
+        await paris.manage("backup run", name="log")
+    await berlin.manage("volume remove", name="log", force=True)
+    assert "backup vault --rotate" in (await berlin.cli("site", "remove", "paris", "--force")).output
+    assert [each["name"] for each in (await berlin.manage("backup list"))["schedules"]] == ["db"]
+
+
+async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: Installation) -> None:
+    berlin = installation.sites.berlin
+    await berlin.manage("volume add", name="own", size=str(SIZE_BYTES))
+    await scribble(berlin, "own", 0, SIZE_BYTES)
+    data, first = await read_all(berlin, "own"), await installation.add_backup("own")
+    async with using(berlin, "own") as execute:
+        await execute(bytes.fromhex("48 02 0000000000 0000 00"), b"", 0)
+    await berlin.manage("backup run", name="own")
+    await berlin.manage("backup restore", name="own", new_name="new")
+    await berlin.manage("backup restore", name="own", point=first["point"], force=True)
+    assert await read_all(berlin, "own", "new") == [*data, bytes(SIZE_BYTES)]
+
+
+@pytest.fixture
+async def small_vault(tmp_path: Path, require_root: None) -> AsyncIterator[None]:
+    await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", "size=32M,mode=700", "tmpfs", tmp_path / "oslo")
+    yield
+    await run_tool("umount", "--lazy", tmp_path / "oslo")
+
+
+async def test_transfer_that_does_not_fit_returns_its_space(small_vault: None, installation: Installation) -> None:
+    berlin = installation.sites.berlin
+    await berlin.manage("volume add", name="big", size="32M")
+    await scribble(berlin, "big", 0, SIZE_BYTES)
+    data, first = await read_all(berlin, "big"), await installation.add_backup("big")
+    await scribble(berlin, "big", 0, 32 << 20)
+    for _ in range(2):
+        with pytest.raises(UserError, match="space"):
+            await berlin.manage("backup run", name="big")
+    await scribble(berlin, "db", 0, SIZE_BYTES)
+    await installation.add_backup()
+
+    await run_tool("mount", "-o", "remount,size=128M", installation.oslo.state)
+    await berlin.manage("backup run", name="big")
+    await berlin.manage("backup restore", name="big", point=first["point"], new_name="old")
+    await berlin.manage("backup restore", name="big", new_name="new")
+    assert await read_all(berlin, "old", "new") == data + await read_all(berlin, "big")
