@@ -1,0 +1,167 @@
+"""PostgreSQL, with its data and its log on two volumes of a group, recovers at the vault after the loss of both sites.
+
+It takes too long for the system suite, which does not collect this file. Run it by name:
+``sudo scripts/test --system -s tests/system/linux/postgresql_promotion.py``.
+"""
+
+import asyncio
+import json
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scripts.harness.waiting import wait_until
+from tests.system.linux.guest import Guest
+from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
+from tests.system.linux.guide_machines import ArrayMachine, HostMachine, make_setup_script, start_witness
+from tests.system.linux.network import Network
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+INTERVAL_SECONDS = 10
+POINTS = 4
+"""The number of recovery points before the disaster. All are taken under load."""
+_WAIT_SECONDS = 300.0
+_ADDRESSES = {"berlin": "192.0.2.1", "paris": "192.0.2.2", "oslo": "192.0.2.7"}
+_SHELL = """
+cd /
+export PATH=$PATH:$(ls -d /usr/lib/postgresql/*/bin | tail -n 1) PGHOST=/tmp PGUSER=nobody PGDATABASE=postgres
+as_owner() { setpriv --reuid nobody --regid nogroup --clear-groups "$@"; }
+start() { as_owner pg_ctl -D /m/data/pg -l /tmp/server.log -t 170 -o '-k /tmp -c max_wal_size=32MB' start; }
+"""
+_CREATE = """
+chown nobody /m/data /m/log
+as_owner initdb --data-checksums --no-sync -D /m/data/pg --waldir /m/log/pg
+sync
+start
+pgbench --initialize --quiet
+psql -c 'CREATE TABLE commits (number int PRIMARY KEY)'
+"""
+_START_LOAD = """
+pgbench --client 2 --time 3600 &>/share/pgbench &
+psql -c 'CHECKPOINT'
+while sleep 7; do psql -c 'CHECKPOINT'; done &>/dev/null &
+(seq -f 'INSERT INTO commits VALUES (%.0f) RETURNING number;' 9999999 | psql -qAt -v ON_ERROR_STOP=1) &>/share/commits &
+"""
+"""The checkpoints make the data volume depend on the log volume. psql prints each number after its commit."""
+_QUERY = """psql -At -c 'SELECT count(*), max(number), (SELECT count(*) FROM pgbench_history),
+    (SELECT sum(delta) FROM pgbench_history), (SELECT sum(abalance) FROM pgbench_accounts),
+    (SELECT sum(tbalance) FROM pgbench_tellers), (SELECT sum(bbalance) FROM pgbench_branches) FROM commits'"""
+
+
+@pytest.fixture(scope="session")
+def linux_files(require_root: None) -> Iterator[GuestFiles]:
+    with guest_files((*GUEST_PACKAGES, "postgresql"), "postgresql-guest") as files:
+        yield files
+
+
+async def run(machine: ArrayMachine | HostMachine, command: str) -> str:
+    status, output = await machine.run(_SHELL + command if isinstance(machine, HostMachine) else command)
+    assert status == 0, f"{command}\n{output}"
+    return output
+
+
+async def query(machine: ArrayMachine, line: str) -> Any:
+    return json.loads(await run(machine, f"pairvol {line} --json 2>/dev/null"))
+
+
+async def set_up_sites(berlin: ArrayMachine, paris: ArrayMachine, witness: str) -> None:
+    async def is_healthy() -> bool:
+        return (await berlin.run("pairvol health"))[1].startswith("HEALTHY")
+
+    first = await query(berlin, f"init berlin --address {_ADDRESSES['berlin']} --witness {witness} --systemd")
+    await run(paris, f"pairvol join paris {first['token']} --address {_ADDRESSES['paris']} --systemd")
+    await wait_until(is_healthy, within=_WAIT_SECONDS, interval=1, what="HEALTHY")
+    for name in ("data", "log"):
+        await run(berlin, f"pairvol volume add {name} 512M --active-active --group shop")
+
+
+async def attach(host: HostMachine, site: ArrayMachine, *, should_format: bool) -> set[str]:
+    """Start ``host``, mount both volumes of ``site`` there, and return their WWIDs."""
+    await host.start(iqn := f"iqn.2026-11.org.example:{host.guest.name}")
+    await run(host, make_setup_script(await run(site, f"pairvol host add {iqn} --volume data --volume log")))
+    wwids = {each["name"]: each["wwid"] for each in (await query(site, "volume list"))["volumes"]}
+    for name in ("data", "log"):
+        await run(host, f"udevadm wait --settle --timeout=120 {(device := f'/dev/mapper/{wwids[name]}')}")
+        if should_format:
+            await run(host, f"mkfs.ext4 -q {device}")
+        await run(host, f"mount --mkdir {device} /m/{name}")
+    return {wwids["data"], wwids["log"]}
+
+
+class Timeline:
+    """The Unix times, to within one poll, of each acknowledged commit and of the end of each transfer."""
+
+    def __init__(self, host: HostMachine, vault: ArrayMachine) -> None:
+        self._file, self._vault = host.share / "commits", vault
+        self.commits: list[float] = []
+        self.points: list[float] = []
+
+    def update(self) -> None:
+        self.commits += [time.time()] * (self._file.read_bytes().count(b"\n") - len(self.commits))
+        self.points += [time.time()] * (self._vault.array.log.count("of shop: received") - len(self.points))
+
+    async def wait_for_worst_moment(self) -> None:
+        """Return when the transfer after point number POINTS has begun to overwrite the vault's volumes."""
+
+        def has_points() -> bool:
+            self.update()
+            return len(self.points) >= POINTS
+
+        def is_overwriting() -> bool:
+            self.update()
+            return any(each.stat().st_mtime > self.points[-1] for each in self._vault.state.glob("vault.data.*.img"))
+
+        for condition in (has_points, is_overwriting):
+            await wait_until(condition, within=_WAIT_SECONDS, interval=0.02, what=condition.__name__)
+
+
+async def recover_database(host: HostMachine) -> int:
+    """Start and check the database, and return the number of the last commit that it has."""
+    assert "redo done at" in await run(host, "start || true; cat /tmp/server.log; pg_isready")
+    await run(host, "pg_amcheck --install-missing --heapallindexed --parent-check postgres")
+    count, last, transactions, *balances = map(int, (await run(host, _QUERY)).split("|"))
+    assert count == last and transactions and len(set(balances)) == 1
+    await run(host, "as_owner pg_ctl -D /m/data/pg stop; pg_checksums --check /m/data/pg")
+    return last
+
+
+async def test_promoted_database_is_intact_and_lacks_at_most_an_interval_and_a_transfer(
+    guest: Guest, second_guest: Guest, network: Network, linux_directory: Path
+) -> None:
+    host, successor = HostMachine(guest, linux_directory), HostMachine(second_guest, linux_directory)
+    async with AsyncExitStack() as stack:
+        witness, token = await start_witness("192.0.2.3", network, linux_directory)
+        stack.push_async_callback(witness.kill)
+        machines = [await ArrayMachine.plug_in(*each, network, linux_directory) for each in _ADDRESSES.items()]
+        for each in machines:
+            stack.push_async_callback(each.stop)
+        berlin, paris, oslo = machines
+        await set_up_sites(berlin, paris, token)
+        vault = await query(oslo, f"init oslo --address {_ADDRESSES['oslo']} --vault --keep 48h,30d --systemd")
+        old_wwids = await attach(host, berlin, should_format=True)
+        await run(host, _CREATE)
+        await run(host, _START_LOAD)
+        await run(berlin, f"pairvol backup add shop {vault['vault_token']} --every {INTERVAL_SECONDS}s")
+        await (timeline := Timeline(host, oslo)).wait_for_worst_moment()
+        destroyed_at = time.time()
+        await asyncio.gather(berlin.destroy(), paris.destroy(), guest.kill(), witness.kill())
+        timeline.update()
+
+        point = (await query(oslo, "backup promote shop"))["point"]
+        assert not old_wwids & await attach(successor, oslo, should_format=False)
+        lost = timeline.commits[await recover_database(successor) :]
+
+    # The loss includes the transfer that was cut off, which may already have taken longer than the one before it.
+    lost_seconds, transfer_seconds = destroyed_at - lost[0], timeline.points[-1] - point["created_at"]
+    cut_off_seconds = destroyed_at % INTERVAL_SECONDS
+    print(
+        f"\nlost {len(lost)} of {len(timeline.commits)} commits, those of the last {lost_seconds:.1f} s;"
+        f" interval {INTERVAL_SECONDS} s, last transfer {transfer_seconds:.1f} s, cut off at {cut_off_seconds:.1f} s"
+    )
+    assert lost[0] >= point["created_at"], "the point lacks a commit from before its transfer"
+    assert lost_seconds <= INTERVAL_SECONDS + max(transfer_seconds, cut_off_seconds)
