@@ -91,7 +91,7 @@ async def _run_cells(cells: list[Cell], jobs: int, seconds: float) -> int:
     failed, total = len(results) - passed - counts[None], len(list(list_cells()))
     print(f"{len(results)} of {total} cells run: {passed} passed, {failed} failed, {counts[None]} broken")
     for each in Property:
-        print(f"  property {each.value} {each.name:8} is violated in {counts[each]}")
+        print(f"  property {each.value} {each.name:9} is violated in {counts[each]}")
     return int(passed < len(results))
 
 

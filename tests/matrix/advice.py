@@ -57,7 +57,8 @@ async def run_confirmed(installation: Installation, site: ManagedSite, line: str
 
 def _accept_losses(installation: Installation, line: str, warning: str) -> None:
     installation.confirmed += warning
-    if re.search(r"\b(writes|data)\b", warning) and "paircreate" not in line:  # it keeps the current replica
+    keeps_data = line.startswith(("cci paircreate", "backup remove"))
+    if re.search(r"\b(writes|data)\b", warning) and not keeps_data:
         installation.db.contents.allow_older()
     for snapshot in installation.snapshots:
         snapshot.may_be_lost |= "snapshot" in warning and snapshot.volume is installation.db

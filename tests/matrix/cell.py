@@ -1,4 +1,4 @@
-"""One cell of the matrix: a command in a state, and the checks of the five properties."""
+"""One cell of the matrix: a command in a state, and the checks of the six properties."""
 
 import asyncio
 import contextlib
@@ -16,6 +16,7 @@ from tests.matrix.checks import check_data, check_healthy_volume, check_logs, ch
 from tests.matrix.commands import INVOCATIONS, Invocation, Scope
 from tests.matrix.installation import PAIRED, Installation, Kind, Property, Violation, Volume
 from tests.matrix.states import STATES, MovedAway, State
+from tests.matrix.vault import check_backups_continue, check_copy, check_points, start_vault
 
 MAX_OUTAGE_SECONDS = 15.0
 """Time for which a volume may be unavailable. It allows for a failover on a busy machine."""
@@ -69,7 +70,13 @@ class _Trial:
         self._state = cell.state(installation)
         self._check = installation.check
         self._has_succeeded = False
-        self._is_restore = cell.invocation.command == "snapshot restore"
+        self._is_restore = cell.invocation.command.endswith(" restore") and not cell.invocation.restored_as
+        self._has_vault = cell.state.needs_vault or cell.invocation.command.startswith("backup ")
+
+    @property
+    def _site(self) -> ManagedSite:
+        """The site that runs the command."""
+        return self._installation.oslo if self._invocation.is_at_vault else self._installation.here
 
     async def run(self) -> None:
         installation, state = self._installation, self._state
@@ -99,6 +106,7 @@ class _Trial:
             await self._check_after_recovery()
         state.check()
         await check_snapshots(installation)
+        await check_points(installation)
 
     async def _set_up(self) -> str:
         """Bring a new installation into the state, and return the command line."""
@@ -106,6 +114,8 @@ class _Trial:
         await state.provide_disk()
         await installation.start(has_link_proxy=state.has_link_proxy, copy_rate=state.copy_rate)
         await installation.add_volumes(is_db_paired=state.is_db_paired_at_first)
+        if self._has_vault:
+            await start_vault(installation, installation.db if self._invocation.backs_up_db else installation.other)
         if self._invocation.prepare is not None:
             await self._invocation.prepare(installation)
         if installation.kind is Kind.QUORUM and self._invocation.arms_quorum_disk:
@@ -125,6 +135,9 @@ class _Trial:
         jobs = (await installation.query(installation.here, "job list"))["jobs"] if "{job}" in line else []
         return line.format(
             job=jobs[0]["id"] if jobs else 0,
+            directory=installation.directory,
+            token=installation.token,
+            point=installation.points[0].name if installation.points else "",
             peer=installation.peer.site,
             kind=installation.kind.options,
             moved="berlin" if state.has_link_proxy else "paris",  # the proxy has the old address of paris
@@ -166,16 +179,16 @@ class _Trial:
     async def _run_command(self, line: str) -> None:
         installation, invocation = self._installation, self._invocation
         if has_option(line, "--dry-run"):
-            before = await self._has_effect(installation.here)
-            plan = await installation.cli(installation.here, f"{line} --dry-run")
+            before = await self._has_effect(self._site)
+            plan = await installation.cli(self._site, f"{line} --dry-run")
             if invocation.suspends_failover and plan.status == 0:
                 is_announced = re.search("failover|fail over", plan.output) is not None
                 self._check(is_announced, Property.NO_LOSS, "the plan omits the loss of automatic failover")
-            self._check(before or not await self._has_effect(installation.here), Property.NO_LOSS, "--dry-run acts")
+            self._check(before or not await self._has_effect(self._site), Property.NO_LOSS, "--dry-run acts")
             await self._place_host()
         disturbance = asyncio.create_task(self._state.disturb())
         try:
-            done = await run_confirmed(installation, installation.here, line)
+            done = await run_confirmed(installation, self._site, line)
         finally:
             disturbance.cancel()
         self._has_succeeded = is_success(line, done)
@@ -185,7 +198,8 @@ class _Trial:
             await invocation.expect(installation, self._has_succeeded)
 
     async def _has_effect(self, site: ManagedSite) -> bool:
-        return self._invocation.effect is not None and await self._invocation.effect(self._installation, site)
+        effect = self._invocation.effect
+        return effect is not None and site.running and await effect(self._installation, site)
 
     async def _list_serving_sites(self, volume: Volume) -> list[ManagedSite]:
         return [site for site in self._installation.running_sites if await self._installation.is_serving(volume, site)]
@@ -207,7 +221,7 @@ class _Trial:
     async def _check_after_command(self) -> None:
         installation, state, db = self._installation, self._state, self._installation.db
         if self._has_succeeded and self._invocation.effect is not None and not state.stops_peer:
-            self._check(await self._has_effect(installation.here), Property.TRUTHFUL, "success, but no effect")
+            self._check(await self._has_effect(self._site), Property.TRUTHFUL, "success, but no effect")
         if not state.is_db_usable:
             return
         known_wwid = db.wwid
@@ -231,7 +245,7 @@ class _Trial:
         installation, invocation = self._installation, self._invocation
         if invocation.effect is not None and invocation.scope is not Scope.UNTIL_RECOVERY:
             is_shared = invocation.scope is Scope.BOTH and installation.kind in PAIRED
-            sites = installation.running_sites if is_shared else [installation.here]
+            sites = installation.running_sites if is_shared else [self._site]
             lacking = [site.site for site in sites if not await self._has_effect(site)]
             if self._has_succeeded:
                 self._check(not lacking, Property.TRUTHFUL, f"success, but no effect at {lacking} after the recovery")
@@ -248,6 +262,10 @@ class _Trial:
             ):
                 is_exposed = hidden.lun in await host.list_luns(site)
                 self._check(not is_exposed, Property.NO_LOSS, f"{site.site} shows {hidden.name} to a foreign host")
+        if invocation.restored_as:
+            await check_copy(installation, self._site, invocation.restored_as)
+        if self._has_vault:
+            await check_backups_continue(installation, installation.db)
         if installation.kind is Kind.ENCRYPTED:
             for file in filter(Path.is_file, installation.disk.rglob("db.img*/*")):
                 self._check(b"write 1\0" not in file.read_bytes(), Property.NO_LOSS, "a side file has plain text")

@@ -59,13 +59,13 @@ async def check_snapshots(installation: Installation) -> None:
         name = f"snapshot {snapshot.name} of {volume.name} at {site.site}"
         row = listed.get((volume.name, snapshot.name, site.site), {"state": "gone"})
         if row["state"] == "valid":
-            problem = await _compare_export(installation, site, snapshot, "" if row["exported_to"] else " --read-only")
+            problem = await compare_export(installation, site, snapshot, "" if row["exported_to"] else " --read-only")
             installation.check(not problem, checked, f"{name} is valid, but {problem}")
         else:
             installation.check(snapshot.may_be_lost, checked, f"{name} is {row['state']}")
 
 
-async def _compare_export(installation: Installation, site: ManagedSite, snapshot: Snapshot, options: str) -> str:
+async def compare_export(installation: Installation, site: ManagedSite, snapshot: Snapshot, options: str) -> str:
     host = installation.backup_host
     line = f"snapshot export {snapshot.volume.name} {snapshot.name} --host {host.iqn} --json{options}"
     if (done := await installation.cli(site, line)).status:

@@ -4,16 +4,20 @@ import copy
 from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
+from functools import partial
 
 from scripts.harness.managed_sites import ManagedSite
 from target.cli.table import load_commands
 from tests.matrix.advice import run_confirmed
-from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES
-from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind, Snapshot
+from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES, encode_region
+from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Installation, Kind, Snapshot
+from tests.matrix.vault import expect_point, fetch_token
+from tests.support.backups import RARELY
 
 READ_ONLY_COMMANDS = {
     *("health", "status", "events", "pair wait", "volume list", "host list", "snapshot list", "site list", "job list"),
     *("config show", "config profile", "cci pairdisplay", "cci pairvolchk", "cci paircurchk", "cci pairevtwait"),
+    "backup list",
 }
 """The commands that log in to an array, but need no invocation."""
 
@@ -34,7 +38,7 @@ class Scope(Enum):
 
 @dataclass(frozen=True)
 class Invocation:
-    """One use of a command. ``line`` may have the fields ``peer``, ``kind``, ``moved``, ``witness`` and ``job``."""
+    """One use of a command. ``line`` may have the fields that ``_fill_in`` in ``cell.py`` replaces."""
 
     name: str
     line: str
@@ -59,6 +63,12 @@ class Invocation:
     """True if the plan announces that automatic failover stops. If a site then fails, all hosts may have to wait."""
     arms_quorum_disk: bool = True
     """False if ``prepare`` leaves the pair in a state that does not allow a split."""
+    is_at_vault: bool = False
+    """True if the command runs at oslo. The site of the cell then only selects the peer."""
+    backs_up_db: bool = True
+    """False if the vault, in a cell that has one, starts with a backup of the bystander instead."""
+    restored_as: str = ""
+    """The new volume that gets the data of the first recovery point."""
 
     @property
     def command(self) -> str:
@@ -93,6 +103,14 @@ async def _delete_pair(installation: Installation) -> None:
     installation.confirmed = ""
 
 
+async def _write_image(installation: Installation) -> None:
+    (installation.directory / "image.raw").write_bytes(encode_region("imported") * 16)
+
+
+async def _schedule_snapshots(installation: Installation) -> None:
+    await installation.must(installation.sites.berlin, _SCHEDULE)
+
+
 # Changes of the oracle
 
 
@@ -110,9 +128,12 @@ def _expect_deletion(name: str) -> Callable[[Installation, bool], Awaitable[None
     return expect
 
 
-def _expect_restore(name: str) -> Callable[[Installation, bool], Awaitable[None]]:
+def _expect_restore(name: str = "") -> Callable[[Installation, bool], Awaitable[None]]:
+    """Expect the data of the snapshot ``name``, or else of the first recovery point."""
+
     async def expect(installation: Installation, has_succeeded: bool) -> None:
-        contents, restored = installation.db.contents, copy.deepcopy(installation.get_snapshot(name).contents.images)
+        source = installation.get_snapshot(name) if name else installation.points[0]
+        contents, restored = installation.db.contents, copy.deepcopy(source.contents.images)
         contents.images = restored if has_succeeded else restored + contents.images
         if has_succeeded:
             installation.good_site = installation.here.site
@@ -124,6 +145,16 @@ async def _expect_other_store(installation: Installation, has_succeeded: bool) -
     installation.is_store_accepted = has_succeeded
     if has_succeeded and installation.kind not in PAIRED:
         installation.db.contents.images.append([{FOREIGN} for _ in range(REGIONS)])
+
+
+async def _expect_point(installation: Installation, has_succeeded: bool) -> None:
+    if has_succeeded:
+        await expect_point(installation, installation.db)
+
+
+async def _expect_token(installation: Installation, has_succeeded: bool) -> None:
+    if has_succeeded:
+        await fetch_token(installation)
 
 
 # Effects
@@ -165,6 +196,17 @@ def _has_pair(*states: str) -> Effect:
         return any(each["volume"] == "db" and {each["state"], each["role"]} & set(states) for each in pairs)
 
     return has_pair
+
+
+def _has_schedule(listing: str) -> Effect:
+    async def has_schedule(installation: Installation, site: ManagedSite) -> bool:
+        return any(each["name"] == "db" for each in (await installation.query(site, listing))["schedules"])
+
+    return has_schedule
+
+
+async def _has_new_retention(installation: Installation, site: ManagedSite) -> bool:
+    return bool((await installation.query(site, "backup vault"))["keep"] == "300s")
 
 
 def _not(effect: Effect) -> Effect:
@@ -213,15 +255,26 @@ def _resync(name: str, line: str, effect: Effect, *sites: str) -> Invocation:
     )
 
 
+_backup = partial(Invocation, kinds=MANAGED, needed_in=("healthy", "vault-slow", "vault-restored"))
+_at_vault = partial(_backup, scope=Scope.HERE, kinds=frozenset({Kind.STRETCHED}), sites=("berlin",), is_at_vault=True)
+_SCHEDULE = f"snapshot schedule db --every {RARELY} --keep 2"
+_READABLE_VAULT = ("healthy", "vault-slow", "vault-restored", "vault-full")
 _NODE = "iqn.2026-11.org.example:node"
-_MANAGED = frozenset(Kind) - {Kind.ENCRYPTED}
 _MIRRORING = ("suspended", "resyncing", "joining")
+_TRANSFERRING = ("vault-full", "vault-slow", "vault-hung", "vault-restored")
 _PASSIVE = frozenset({Kind.REPLICATED})
 _ONE_KIND = frozenset({Kind.STRETCHED})
 """For commands whose behaviour does not depend on the kind of a volume."""
 
 INVOCATIONS = [
-    Invocation("volume-add", "volume add new 1M {kind}", _has_volume("new"), kinds=_MANAGED),
+    Invocation("volume-add", "volume add new 1M {kind}", _has_volume("new"), kinds=MANAGED),
+    Invocation(
+        "volume-import",
+        "volume add new --from {directory}/image.raw {kind}",
+        _has_volume("new"),
+        prepare=_write_image,
+        kinds=MANAGED,
+    ),
     Invocation(
         "volume-pair",
         f"volume add db {VOLUME_BYTES} --active-active",
@@ -244,12 +297,12 @@ INVOCATIONS = [
         needed_in=("side-files-missing",),
     ),
     Invocation("volume-grow", "volume grow db 6M", _has_grown),
-    Invocation("volume-remove", "volume remove db", _not(_has_volume("db")), kinds=_MANAGED, takes_disk=True),
+    Invocation("volume-remove", "volume remove db", _not(_has_volume("db")), kinds=MANAGED, takes_disk=True),
     Invocation(
         "volume-erase",
         "volume remove db --erase",
         _not(_has_volume("db")),
-        kinds=_MANAGED,
+        kinds=MANAGED,
         takes_disk=True,
         needed_in=("healthy", "store-full", "state-directory-full", "host-dead"),
     ),
@@ -301,6 +354,44 @@ INVOCATIONS = [
         prepare=_take_snapshots,
     ),
     Invocation("snapshot-unexport", "snapshot unexport db old", _not(_is_exported("old")), Scope.HERE, prepare=_export),
+    Invocation("snapshot-schedule", _SCHEDULE, _has_schedule("snapshot schedule"), needed_in=("healthy", "peer-down")),
+    Invocation(
+        "snapshot-unschedule",
+        "snapshot schedule db --off",
+        _not(_has_schedule("snapshot schedule")),
+        prepare=_schedule_snapshots,
+    ),
+    _backup("backup-add", f"backup add db {{token}} --every {RARELY}", _has_schedule("backup list"), backs_up_db=False),
+    _backup("backup-run", "backup run db", expect=_expect_point, sites=("berlin",)),
+    _backup("backup-run", "backup run db", expect=_expect_point, sites=("paris",), needed_in=()),
+    _backup(
+        "backup-remove",
+        "backup remove db",
+        _not(_has_schedule("backup list")),
+        needed_in=(*_READABLE_VAULT, "vault-down", "vault-hung", "peer-down"),
+    ),
+    *(
+        _backup(
+            "backup-restore",
+            "backup restore db {point}",
+            expect=_expect_restore(),
+            kinds=kinds,
+            sites=(site,),
+            needed_in=_READABLE_VAULT,
+        )
+        for kinds, site in ((MANAGED, "berlin"), (MANAGED - {Kind.QUORUM}, "paris"))
+    ),
+    _backup(
+        "backup-restore-as",
+        "backup restore db {point} --as copy",
+        _has_volume("copy"),
+        Scope.HERE,
+        restored_as="copy",
+        needed_in=(*_READABLE_VAULT, "peer-down", "store-hung", "store-missing", "host-dead"),
+    ),
+    _at_vault("backup-promote", "backup promote db {point}", _has_volume("db"), restored_as="db"),
+    _at_vault("backup-keep", "backup vault --keep 300s", _has_new_retention, needed_in=_READABLE_VAULT),
+    _at_vault("backup-rotate", "backup vault --rotate", expect=_expect_token, follow_up="backup add db {token}"),
     Invocation(
         "host-add",
         "host add iqn.2026-11.org.example:new --volume db --no-chap",
@@ -353,7 +444,7 @@ INVOCATIONS = [
         prepare=_delete_pair,
         kinds=PAIRED,
         sites=("berlin",),
-        excluded_states=(*_MIRRORING, "host-at-unreachable-peer", "host-dead"),
+        excluded_states=(*_MIRRORING, "host-at-unreachable-peer", "host-dead", *_TRANSFERRING),
         arms_quorum_disk=False,
     ),
     Invocation("cci-split", "cci pairsplit db", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=_PASSIVE),

@@ -40,6 +40,8 @@ class Property(IntEnum):
     """The output and the exit status agree with what hosts then see."""
     RECOVERS = 5
     """Once the fault is repaired, the commands that health advises reach HEALTHY."""
+    BACKED_UP = 6
+    """Recovery points stay valid, and have the right data."""
 
 
 class Violation(Exception):
@@ -71,6 +73,7 @@ class Kind(StrEnum):
 
 ACTIVE_ACTIVE = frozenset({Kind.STRETCHED, Kind.STRETCHED_QUORUM})
 PAIRED = ACTIVE_ACTIVE | {Kind.REPLICATED, Kind.QUORUM}
+MANAGED = PAIRED | {Kind.LOCAL}
 
 
 @dataclass
@@ -106,6 +109,10 @@ class Installation:
         self.db, self.other = Volume("db", 0, Host("node")), Volume("other", 1, Host("bystander"))
         self.backup_host, self.new_host = Host("backup"), Host("new")
         self.snapshots: list[Snapshot] = []
+        self.oslo, self.vault_link, self.token = ManagedSite(directory, "oslo"), LinkProxy(), ""
+        """The vault, which runs only in the cells that need it, and the proxy and token by which the sites reach it."""
+        self.points: list[Snapshot] = []
+        """The recovery points whose data is known, oldest first."""
         self.good_site = "berlin"
         """The site that has acknowledged the latest write to ``db``, and whose data the operator keeps."""
         self.lost_disk_site = ""

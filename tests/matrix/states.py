@@ -10,13 +10,13 @@ from functools import partial
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import ChildProcess
+from scripts.harness.processes import ChildProcess, Completed
 from scripts.harness.waiting import wait_until
-from storage_model.snapshot import compute_reserve_bytes
+from storage_model.snapshot import TRANSFER_NAME, compute_reserve_bytes
 from target.faults.proxy import CutMode
 from tests.matrix.advice import run_confirmed, take_over
 from tests.matrix.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region
-from tests.matrix.installation import ACTIVE_ACTIVE, PAIRED, Installation, Kind, Property, run_tool
+from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Installation, Kind, Property, run_tool
 
 _SMALL_DISK_BYTES = 32 << 20
 _SLOW_COPY_RATE = "512KiB"
@@ -29,6 +29,7 @@ class State:
     name = "healthy"
     kinds = frozenset(Kind)
     has_link_proxy = False
+    needs_vault = False
     copy_rate = ""
     is_db_paired_at_first = True
     is_db_usable = True
@@ -183,17 +184,36 @@ def _stop_peer_at(step: int) -> type[State]:
 # The store of db at berlin
 
 
+async def _mount_small_disk(installation: Installation, disk: Path) -> None:
+    image = disk.with_suffix(".ext4")
+    disk.mkdir()
+    await run_tool("mkfs.ext4", "-q", "-m", "0", "-b", "4096", "-J", "size=4", image, f"{_SMALL_DISK_BYTES >> 10}k")
+    await run_tool("mount", "-o", "loop", image, disk)
+    installation.cleanup.push_async_callback(run_tool, "umount", "--lazy", disk)
+
+
+async def _fill(disk: Path, free_bytes: int) -> None:
+    """Give all but ``free_bytes`` of a file system to the file ``ballast``."""
+    await run_tool("sync", "--file-system", disk)  # ext4 frees blocks at its next commit
+    with (disk / "ballast").open("wb") as ballast:
+        size_bytes, step_bytes = 0, 1 << 20
+        while step_bytes >= 4096:
+            try:
+                os.posix_fallocate(ballast.fileno(), size_bytes, step_bytes)
+                size_bytes += step_bytes
+            except OSError:  # the file system has less than a step left
+                step_bytes //= 16
+        ballast.truncate(size_bytes - free_bytes)
+        os.fsync(ballast.fileno())
+
+
 class OwnFileSystem(State):
     """The base of the states that need a small ext4 file system, and therefore root."""
 
     is_db_usable = False
 
     async def provide_disk(self) -> None:
-        image, disk = self.installation.directory / "disk.ext4", self.installation.disk
-        disk.mkdir()
-        await run_tool("mkfs.ext4", "-q", "-m", "0", "-b", "4096", "-J", "size=4", image, f"{_SMALL_DISK_BYTES >> 10}k")
-        await run_tool("mount", "-o", "loop", image, disk)
-        self.installation.cleanup.push_async_callback(run_tool, "umount", "--lazy", disk)
+        await _mount_small_disk(self.installation, self.installation.disk)
 
 
 class StoreFull(OwnFileSystem):
@@ -201,17 +221,7 @@ class StoreFull(OwnFileSystem):
     free_bytes = 0
 
     async def enter(self) -> None:
-        await run_tool("sync", "--file-system", self.installation.disk)  # ext4 frees blocks at its next commit
-        with (self.installation.disk / "ballast").open("wb") as ballast:
-            size_bytes, step_bytes = 0, 1 << 20
-            while step_bytes >= 4096:
-                try:
-                    os.posix_fallocate(ballast.fileno(), size_bytes, step_bytes)
-                    size_bytes += step_bytes
-                except OSError:  # the file system has less than a step left
-                    step_bytes //= 16
-            ballast.truncate(size_bytes - self.free_bytes)
-            os.fsync(ballast.fileno())
+        await _fill(self.installation.disk, self.free_bytes)
 
     def check_failure(self) -> None:
         taken_bytes = self.free_bytes - shutil.disk_usage(self.installation.disk).free
@@ -475,6 +485,103 @@ class WithExport(WithSnapshots):
         await installation.must(installation.here, line)
 
 
+# The vault
+
+
+class WithVault(State):
+    """The base of the states of the vault, which has one recovery point at first."""
+
+    kinds = MANAGED
+    needs_vault = True
+    spares_bystander = True
+
+    async def _start_transfer(self) -> asyncio.Task[Completed]:
+        """Change half of the volume that has the backup, and let another administrator send it."""
+        installation, volume = self.installation, self.installation.points[0].volume
+        await installation.must_write(volume, range(REGIONS // 2))
+        task = asyncio.create_task(installation.cli(installation.sites.berlin, f"backup run {volume.name}"))
+        installation.cleanup.callback(task.cancel)
+        return task
+
+
+class VaultDown(WithVault):
+    name = "vault-down"
+
+    async def enter(self) -> None:
+        await self.installation.oslo.kill()
+        assert (await (await self._start_transfer())).status
+
+    async def repair(self) -> None:
+        await self.installation.oslo.start()
+
+
+class VaultFull(WithVault):
+    """The file system of the vault's state directory and volumes has no free block."""
+
+    name = "vault-full"
+
+    async def provide_disk(self) -> None:
+        await super().provide_disk()
+        await _mount_small_disk(self.installation, self.installation.oslo.state)
+
+    async def enter(self) -> None:
+        await _fill(self.installation.oslo.state, 0)
+        assert "no space" in (await (await self._start_transfer())).error
+
+    async def repair(self) -> None:
+        (self.installation.oslo.state / "ballast").unlink()
+
+
+class VaultSlow(WithVault):
+    """The command runs during a transfer, which takes 16 s."""
+
+    name = "vault-slow"
+
+    async def enter(self) -> None:
+        self.installation.vault_link.bytes_per_second = VOLUME_BYTES / 2 / 16
+        self._transfer = await self._start_transfer()
+        await wait_until(self._has_snapshot, what="the transfer", interval=0.2)
+
+    async def _has_snapshot(self) -> bool:
+        rows = await self.installation.list_snapshots(self.installation.sites.berlin)
+        return any((each["snapshot"], each["state"]) == (TRANSFER_NAME, "valid") for each in rows.values())
+
+    async def repair(self) -> None:
+        self.installation.vault_link.bytes_per_second = 0
+        await self._transfer
+
+
+class VaultHung(VaultSlow):
+    """The vault falls silent during a transfer, and its connections stay open."""
+
+    name = "vault-hung"
+
+    async def enter(self) -> None:
+        await super().enter()
+        self.installation.vault_link.cut(CutMode.SILENT)
+
+    async def repair(self) -> None:
+        self.installation.vault_link.release()
+        await super().repair()
+
+
+class VaultRestored(WithVault):
+    """The vault's machine has returned to a backup, which lacks the point since which berlin tracks the changes."""
+
+    name = "vault-restored"
+
+    async def enter(self) -> None:
+        oslo = self.installation.oslo
+        await oslo.stop()
+        await run_tool("cp", "--archive", oslo.state, f"{oslo.state}.backup")
+        await oslo.start()
+        assert not (await (await self._start_transfer())).status
+        await oslo.kill()
+        shutil.rmtree(oslo.state)
+        os.rename(f"{oslo.state}.backup", oslo.state)
+        await oslo.start()
+
+
 STATES: list[type[State]] = [
     State,
     *(PeerDown, PeerCutOff, PeerRestored, PeerReplaced),
@@ -483,4 +590,5 @@ STATES: list[type[State]] = [
     *(StoreMissing, StoreForeign, SideFilesMissing),
     *(HostLoggedIn, HostAtOneSite, HostDisconnected, HostAtUnreachablePeer, HostDead),
     *(Suspended, Resyncing, Joining, WithSnapshots, WithExport),
+    *(VaultDown, VaultFull, VaultSlow, VaultHung, VaultRestored),
 ]

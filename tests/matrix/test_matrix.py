@@ -28,6 +28,13 @@ SAMPLE = (
     "cci-delete/store-failing/replicated/berlin",
     "takeover/peer-cut-off/replicated/paris",
     "resync-from/healthy/stretched/paris",
+    "backup-run/vault-hung/replicated/berlin",
+    "backup-run/vault-restored/stretched/berlin",
+    "backup-restore/vault-full/stretched/paris",
+    "backup-restore-as/host-dead/stretched/berlin",
+    "backup-promote/vault-slow/stretched/berlin",
+    "backup-remove/vault-down/local/berlin",
+    "swap/vault-slow/stretched/paris",
 )
 """The cells of the mutants, and some for each part that can be in an adverse state."""
 

@@ -1,0 +1,91 @@
+"""The vault of a cell: its setup, and the checks of recovery points and of the volumes that are restored from them."""
+
+import copy
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from scripts.harness.managed_sites import ManagedSite
+from scripts.harness.waiting import wait_until
+from storage_model.options.address import Address
+from target.management.setup.token import VaultToken
+from tests.matrix.checks import compare_export
+from tests.matrix.hosts import GOOD
+from tests.matrix.installation import Installation, Property, Snapshot, Volume
+from tests.support.backups import RARELY
+
+
+async def start_vault(installation: Installation, volume: Volume) -> None:
+    """Start oslo, give it a recovery point of ``volume``, and then change that volume."""
+    oslo, link = installation.oslo, installation.vault_link
+    link.target = VaultToken.decode(oslo.init_vault("400s")).address
+    await link.listen()
+    installation.cleanup.push_async_callback(link.close)
+    await oslo.start()
+    installation.cleanup.push_async_callback(oslo.kill)
+    await installation.must(oslo, f"host add {installation.backup_host.iqn} --no-chap")
+    await fetch_token(installation)
+    await installation.must(
+        installation.sites.berlin, f"backup add {volume.name} {installation.token} --every {RARELY}"
+    )
+    await wait_until(partial(_list_points, installation), what="the first recovery point", interval=0.2)
+    await expect_point(installation, volume)
+    await installation.must_write(volume, range(1, 3))
+
+
+async def fetch_token(installation: Installation) -> None:
+    """Store the vault's current token, with the address of the proxy."""
+    token = VaultToken.decode((await installation.query(installation.oslo, "backup vault"))["token"])
+    installation.token = replace(token, address=Address(*installation.vault_link.address)).encode()
+
+
+async def _list_points(installation: Installation, name: str = "") -> list[dict[str, Any]]:
+    return list((await installation.query(installation.oslo, f"backup list {name}"))["points"])
+
+
+async def expect_point(installation: Installation, volume: Volume) -> None:
+    """Expect the newest recovery point of ``volume`` to have, and to keep, its present data."""
+    *older, newest = await _list_points(installation, volume.name)
+    may_expire = any(int(each["created_at"]) == int(newest["created_at"]) for each in older)
+    installation.points.append(Snapshot(volume, newest["point"], "oslo", copy.deepcopy(volume.contents), may_expire))
+
+
+async def check_backups_continue(installation: Installation, volume: Volume) -> None:
+    """Check that exactly one of the healthy sites can back up ``volume``, if it has a backup."""
+    schedules = (await installation.query(installation.here, "backup list"))["schedules"]
+    if any(each["name"] == volume.name for each in schedules):
+        results = [await installation.cli(site, f"backup run {volume.name}") for site in installation.running_sites]
+        is_working = [each.status for each in results].count(0) == 1
+        text = f"HEALTHY, but backup run returns {[each.error or each.output for each in results]}"
+        installation.check(is_working, Property.TRUTHFUL, text)
+        if is_working:
+            await expect_point(installation, volume)
+
+
+async def check_points(installation: Installation) -> None:
+    """Check that the expected recovery points exist, and that all are valid and have their data."""
+    for volume in (installation.db, installation.other):
+        expected = {each.name: each for each in installation.points if each.volume is volume}
+        (written := copy.deepcopy(volume.contents)).allow_older()
+        for row in await _list_points(installation, volume.name) if expected else ():
+            point = expected.pop(row["point"], Snapshot(volume, row["point"], "oslo", written))
+            problem = row["problem"] or await compare_export(installation, installation.oslo, point, " --read-only")
+            installation.check(not problem, Property.BACKED_UP, f"recovery point {point.name}: {problem}")
+        for point in expected.values():
+            installation.check(point.may_be_lost, Property.BACKED_UP, f"recovery point {point.name} is gone")
+
+
+async def check_copy(installation: Installation, site: ManagedSite, name: str) -> None:
+    """Check that the volume ``name``, if it exists, has the first point's data, a new WWID, and no reservation."""
+    if not (row := await installation.find_volume(site, name)):
+        installation.check(not (site.state / f"{name}.img").exists(), Property.ENDS, f"{name}.img has no volume")
+        return
+    host, lun = installation.new_host, row["lun"]
+    await installation.must(site, f"host add {host.iqn} --volume {name} --no-chap")
+    path, labels = await host.find_path(site, lun), await host.read(site, lun)
+    problem = "it cannot be read" if labels is None else installation.points[0].contents.describe_difference(labels)
+    installation.check(not problem, Property.TRUTHFUL, f"{name} is restored, but {problem}")
+    installation.check(path and path.wwid != installation.db.wwid, Property.NO_LOSS, f"{name} has the WWID of db")
+    outcome = await host.write(site, lun, range(1), "copy")
+    installation.check(outcome == GOOD, Property.TRUTHFUL, f"a write to {name} returns {outcome}")
+    await host.log_out()
