@@ -43,8 +43,8 @@ MUTANTS = [
     Mutant(
         "restore-keeps-the-wwid",
         "target/management/restore.py",
-        "keeps_wwids=request.keep_wwid",
-        "keeps_wwids=True",
+        "check_hosts, keeps_wwids=request.keep_wwid",
+        "check_hosts, keeps_wwids=True",
         "snapshot-restore-newest/host-disconnected/stretched/berlin",
     ),
     Mutant(
