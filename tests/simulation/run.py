@@ -17,7 +17,7 @@ import target.iscsi.transport
 from storage_model.volume import VolumeError
 from target.runtime import background_tasks
 from tests.simulation.event_loop import PROCESS, Stuck
-from tests.simulation.sites import Sites
+from tests.simulation.sites import Environment
 
 
 @dataclass
@@ -36,7 +36,23 @@ class Result:
     tail: list[str] = field(default_factory=list)
 
 
-def run_until_violation(sites: Sites, scenario: Coroutine[None, None, None]) -> None:
+def summarize_run(sites: Environment, seed: int, checked: tuple[int, int], *, digest: bool, tail: int) -> Result:
+    """Return the result of a run that has ended, with the last ``tail`` lines of its journal."""
+    journal = sites.journal
+    return Result(
+        seed,
+        journal.violations,
+        sites.loop.handled,
+        sites.loop.time(),
+        *checked,
+        journal.faults,
+        journal.outcomes,
+        journal.digest() if digest else "",
+        journal.tail(tail),
+    )
+
+
+def run_until_violation(sites: Environment, scenario: Coroutine[None, None, None]) -> None:
     """Run ``scenario`` until it returns or a violation occurs, then kill all processes and close the loop."""
     loop, journal = sites.loop, sites.journal
 
@@ -62,7 +78,7 @@ def run_until_violation(sites: Sites, scenario: Coroutine[None, None, None]) -> 
         _close(sites)
 
 
-def _close(sites: Sites) -> None:
+def _close(sites: Environment) -> None:
     loop = sites.loop
     sites.journal.ended = lambda: None
     with loop.as_running():
@@ -84,7 +100,7 @@ def _ignore(_: object) -> None:
 class _LogToJournal(logging.Handler):
     """A logging handler that copies records into the journal. A logged exception is a violation."""
 
-    def __init__(self, sites: Sites) -> None:
+    def __init__(self, sites: Environment) -> None:
         super().__init__()
         self._journal = sites.journal
         self._arrays = {array.name: array for array in sites.arrays}
@@ -111,7 +127,7 @@ def _set_clocks(wall_clock: Callable[[], float], monotonic: Callable[[], float])
 
 
 @contextmanager
-def surroundings(sites: Sites, seed: int, *, verbose: bool) -> Iterator[None]:
+def surroundings(sites: Environment, seed: int, *, verbose: bool) -> Iterator[None]:
     """Take over logging, the clocks and the global random generator, and disable garbage collection, for a run."""
     root, wall_clock, monotonic, chance = logging.getLogger(), time.time, time.monotonic, random.getstate()
     handler, level, disabled = _LogToJournal(sites), root.level, logging.root.manager.disable

@@ -13,18 +13,29 @@ from tests.simulation.witness import SimulatedEtcd
 from tests.simulation.write_order import WriteOrder
 
 
-class Sites:
-    """The machines of one run. All randomness derives from the seed, so the same seed gives the same run."""
+class Environment:
+    """The loop, network and journal of one run. All randomness derives from the seed, which makes it repeatable."""
 
-    def __init__(self, seed: int, features: Features) -> None:
-        self.features = features
-        self.random = random = Random(seed)
+    arrays: tuple[SimulatedArray, ...] = ()
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
         self.journal = Journal()
-        self.network = Network(random, self.journal)
+        self.network = Network(self.random, self.journal)
         self.network.loop = self.loop = VirtualLoop(self.network.connect, self.network.listen)
         self.journal.clock = self.loop.now
-        self.order = WriteOrder(self.loop.now)
         self.wall_offset = 1.7e9
+
+
+class Sites(Environment):
+    """The machines of one run with replication."""
+
+    arrays: tuple[SimulatedArray, SimulatedArray]
+
+    def __init__(self, seed: int, features: Features) -> None:
+        super().__init__(seed)
+        self.features, random = features, self.random
+        self.order = WriteOrder(self.loop.now)
         self.etcd = SimulatedEtcd(self.network, random, self.journal)
         a, b = (SimulatedArray(name, self.network, features, self.etcd) for name in SERIALS)
         self.arrays = a, b

@@ -6,7 +6,7 @@ from tests.simulation.active_passive import ActivePassiveCluster
 from tests.simulation.arrays import substituted
 from tests.simulation.features import Features, draw_features
 from tests.simulation.promises import checking_promises
-from tests.simulation.run import Result, run_until_violation, surroundings
+from tests.simulation.run import Result, run_until_violation, summarize_run, surroundings
 from tests.simulation.sites import Sites
 from tests.simulation.stretched import StretchedCluster
 from tests.simulation.user_snapshots import UserSnapshots
@@ -45,14 +45,4 @@ def run_seed(
 
     with substituted(sites.random), checking_promises(sites), surroundings(sites, seed, verbose=verbose):
         run_until_violation(sites, scenario())
-    return Result(
-        seed,
-        journal.violations,
-        sites.loop.handled,
-        sites.loop.time(),
-        *cluster.checked,
-        journal.faults,
-        journal.outcomes,
-        journal.digest() if digest else "",
-        journal.tail(tail),
-    )
+    return summarize_run(sites, seed, cluster.checked, digest=digest, tail=tail)
