@@ -41,7 +41,7 @@ class SnapshotKind(Enum):
 
     @property
     def is_temporary(self) -> bool:
-        """True if the array takes the snapshot for its own use, without a flush, and may drop it for space."""
+        """True if the array takes the snapshot for its own use, and may drop it for space."""
         return self in (SnapshotKind.RESYNC, SnapshotKind.TRANSFER)
 
     @property

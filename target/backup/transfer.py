@@ -98,8 +98,6 @@ class Upload:
         async with temporary_snapshot(self.snapshots, list(shapes), self.name, on_snapshot_point) as number:
             self.copier.total_bytes = REGION_BYTES * sum(len(each.overwritten) + len(each.others) for each in plans)
             checksums = {each.shape.name: format_checksum(await self._send(each, number, begun.id)) for each in plans}
-            if lost := next((name for name in shapes if self.snapshots.has_lost_writes(name)), None):
-                raise UserError(f"the disk of volume {lost} has lost writes", fix="see pairvol health")
             self.snapshots.require_state(number, SnapshotState.VALID)
         point = await self.vault.call(COMMIT, CommitRequest(self.name, begun.id, checksums))
         for plan in plans:
@@ -110,7 +108,7 @@ class Upload:
         """Return the volume's tracker. Start a new one if it has none that can be trusted."""
         volume = self.snapshots.volumes[name]
         tracker = volume.tracker
-        if tracker is None or volume.has_lost_writes or now - tracker.started_at > FULL_COMPARISON_SECONDS:
+        if tracker is None or now - tracker.started_at > FULL_COMPARISON_SECONDS:
             volume.set_tracker(tracker := ChangeTracker(now))
         return tracker
 

@@ -142,10 +142,6 @@ class ArraySnapshots:
         self.volumes[volume].set_tracker(None)
         return snapshots
 
-    def has_lost_writes(self, volume: str) -> bool:
-        """Return True if the disk of a volume may have changed by itself, and with it the unflushed snapshots."""
-        return volume in self.volumes and self.volumes[volume].has_lost_writes
-
     async def attach(
         self,
         name: str,
@@ -223,11 +219,12 @@ class ArraySnapshots:
     ) -> int:
         """Take a crash-consistent snapshot of ``volumes``, and return its number once it is durable.
 
-        ``check`` runs at the snapshot point, and raises to cancel the snapshot. For a temporary kind, the volumes are
+        ``check`` runs at the snapshot point, and raises to cancel the snapshot. For a resync image, the volumes are
         not flushed, so a power loss can remove unflushed writes from it. A recovery point has ``origins``, by volume.
         """
         records: list[SnapshotRecord] = []
-        if not kind.is_temporary:  # or the first copies, for which hosts wait, would compete with a long flush
+        is_flushed = kind is not SnapshotKind.RESYNC  # also for a transfer, because only a flush reports lost writes
+        if is_flushed:  # or the first copies, for which hosts wait, would compete with a long flush
             for volume in volumes:
                 self.check_can_create(volume, name, kind)
             await _flush_in_turn([self.volumes[each] for each in volumes])
@@ -243,7 +240,7 @@ class ArraySnapshots:
                     for each in volumes
                 ]
                 pause_seconds = await self._take(records, check)
-            if not kind.is_temporary:  # it shares unchanged regions with the volume, so they must be durable there
+            if is_flushed:  # it shares unchanged regions with the volume, so they must be durable there
                 await _flush_in_turn(filters)
             await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
         except BaseException:
