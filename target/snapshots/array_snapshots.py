@@ -37,6 +37,8 @@ log = logging.getLogger("pairvol.snapshot")
 
 MAX_PAUSE_SECONDS = 1.0
 """The longest time that writes are held for those in flight. After that, the snapshot fails and the writes resume."""
+DELETION_RETRY_SECONDS = 60.0
+"""The pause after a failed deletion that a schedule, a transfer or a vault has started."""
 _PAUSE_POLL_SECONDS = 0.001
 _STORED_STATES = (SnapshotState.CREATING, SnapshotState.VALID, SnapshotState.RESTORING, SnapshotState.MERGING)
 
@@ -499,12 +501,15 @@ class ArraySnapshots:
     def _on_deletion_ended(self, record: SnapshotRecord, task: Task[None]) -> None:
         del self._deletions[record.number, record.volume]
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error(
-                "snapshot %s of volume %s: cannot free its space: %s; repeat pairvol snapshot delete",
-                record.name,
-                record.volume,
-                error,
-            )
+            is_retried = record.kind not in (SnapshotKind.USER, SnapshotKind.RESYNC)
+            fix = f"retrying in {DELETION_RETRY_SECONDS:g} s" if is_retried else "repeat pairvol snapshot delete"
+            log.error("snapshot %s of volume %s: cannot free its space: %s; %s", record.name, record.volume, error, fix)
+            if is_retried:
+                self._discards.add(create_task(self._retry_deletion(record)))
+
+    async def _retry_deletion(self, record: SnapshotRecord) -> None:
+        await self._sleep(DELETION_RETRY_SECONDS)
+        self.discard([record])
 
     async def _mark_invalid(self, volume: str, numbers: Collection[int], reason: str) -> None:
         """Mark snapshots as INVALID, in memory even if the save fails."""

@@ -4,6 +4,7 @@ import pytest
 
 from storage_model.volume import MediumFailure
 from tests.support.vault_bench import VaultBench
+from tests.support.virtual_time import until_idle
 
 
 @pytest.fixture
@@ -17,3 +18,12 @@ async def test_writes_that_the_source_has_lost_unnoticed_give_no_point(bench: Va
     with pytest.raises(MediumFailure):
         await bench.back_up()
     assert not bench.vault.list_points()
+
+
+async def test_snapshot_of_a_transfer_is_deleted_after_a_catalog_error(bench: VaultBench) -> None:
+    bench.target.disk.on_call = lambda call: setattr(bench.source.catalog, "is_broken", True)
+    await bench.back_up()
+    assert bench.source.states == ["valid"]
+    bench.source.catalog.is_broken = False
+    await until_idle()
+    assert not bench.source.states and not bench.source.store.files
