@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from storage_model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
-from storage_model.pair.digests import DIGEST_BYTES
+from storage_model.pair.digests import DIGEST_BYTES, compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from target.backup.images import Image
 from target.replication.replica.throttle import Throttle
@@ -52,20 +52,28 @@ class Copier:
         """The size of all regions to compare, which the owner sets."""
         self.done_bytes = 0
 
-    async def copy(self, source: Image, target: Image, regions: DirtyBitmap) -> Checksums:
-        """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile."""
+    async def copy(
+        self, source: Image, target: Image, regions: DirtyBitmap, *, should_verify: bool = False
+    ) -> Checksums:
+        """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile.
+
+        With ``should_verify``, the new checksum covers the data that was written, and not the digests of ``source``.
+        """
         old = new = 0
 
         async def copy_batch(batch: list[int]) -> None:
             nonlocal old, new
             present, wanted = await target.hash(batch), await source.hash(batch)
-            old, new = old ^ _combine(present), new ^ _combine(wanted)
             if zeros := [each for each in batch if each in present and each not in wanted]:
                 await target.write(zeros, None)
             if changed := [each for each in batch if each in wanted and wanted[each] != present.get(each)]:
                 async with self._sending:
                     await self._throttle.acquire(len(changed) * REGION_BYTES)
-                    await target.write(changed, await source.read(changed))
+                    await target.write(changed, data := await source.read(changed))
+                if should_verify:
+                    digests = compute_digests([(0, data)], REGION_BYTES)
+                    wanted |= {each: digests.get(index * REGION_BYTES, b"") for index, each in enumerate(changed)}
+            old, new = old ^ _combine(present), new ^ _combine(wanted)
 
         await self._run_batches(copy_batch, (source, target), regions)
         return Checksums(old, new)

@@ -147,7 +147,7 @@ async def download(
     copier.total_bytes = sum(each.size_bytes for each in targets.values())
     for volume, target in targets.items():
         source = VaultImage(vault, point.name, point.id, volume)
-        checksums = await copier.copy(source, target, select_all(target.size_bytes))
+        checksums = await copier.copy(source, target, select_all(target.size_bytes), should_verify=True)
         if format_checksum(checksums.new) != point.checksums[volume]:
             with suppress(UserError, VolumeError):
                 await vault.call(VERIFY, PointRequest(point.name, point.id))

@@ -2,7 +2,10 @@
 
 import pytest
 
+from storage_model.backup.protocol import READ, RegionsRequest
+from storage_model.errors import UserError
 from storage_model.volume import MediumFailure
+from tests.support.snapshot_storage import flip_bit
 from tests.support.vault_bench import VaultBench
 from tests.support.virtual_time import until_idle
 
@@ -27,3 +30,15 @@ async def test_snapshot_of_a_transfer_is_deleted_after_a_catalog_error(bench: Va
     bench.source.catalog.is_broken = False
     await until_idle()
     assert not bench.source.states and not bench.source.store.files
+
+
+async def test_data_that_differs_from_its_digest_is_not_restored(bench: VaultBench) -> None:
+    point, read = await bench.back_up(), bench.vault.handlers[READ]
+
+    async def damage_and_read(request: RegionsRequest) -> object:
+        await flip_bit(bench.target.disk, 0)
+        return await read(request)
+
+    bench.vault.handlers[READ] = damage_and_read
+    with pytest.raises(UserError, match="is damaged"):
+        await bench.restore(point)
