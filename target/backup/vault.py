@@ -75,6 +75,7 @@ class _Transfer:
     request: BeginRequest
     id: str
     started_at: float
+    is_repair: bool
     volumes: dict[str, str]
     """The names of the vault volumes. The keys here and in ``images`` are the source's names."""
     images: dict[str, VolumeImage]
@@ -96,6 +97,8 @@ class _Backup:
 
     lock: Lock = field(default_factory=Lock)
     """Held while a transfer begins or commits."""
+    is_suspect: bool = False
+    """True from a report of damage until a transfer has compared all regions."""
     transfer: _Transfer | None = None
     writes: RunningTasks = field(default_factory=RunningTasks)
     received_bytes: int = 0
@@ -196,6 +199,8 @@ class Vault:
         """Check a point that may be damaged, and the newest, which would pass the damage on to the next."""
         points = self.list_points().get(request.name, [])
         suspects = [point for point in points if point is points[-1] or point[0][1].id == request.id]
+        if points:  # the newest may expire before its check ends, and its successors would inherit the damage
+            self._backups.setdefault(request.name, _Backup()).is_suspect = True
         if not self._verification:
             self._verification.add(create_task(self._verify(part for point in suspects for part in point)))
         return Done()
@@ -244,6 +249,7 @@ class Vault:
         async with backup.lock:
             await backup.end_transfer()
             await self.expire(request.name)
+            is_repair = backup.is_suspect
             volumes = {each.name: await self._storage.provide(request.name, each) for each in request.volumes}
             images, bases, shortage = {}, {}, backup.shortage
             needed_bytes = shortage.length_bytes if shortage and self._clock() < shortage.until else REGION_BYTES
@@ -251,9 +257,9 @@ class Vault:
                 self._snapshots.check_can_create(volume, "", SnapshotKind.RECOVERY_POINT)
                 images[name] = VolumeImage((store := self._snapshots.volumes[volume]).size_bytes, store)
                 await self._storage.check_space(volume, needed_bytes)
-                if base := await self._choose_base(volume, request.tracked.get(name, "")):
+                if not is_repair and (base := await self._choose_base(volume, request.tracked.get(name, ""))):
                     bases[name] = base
-            backup.transfer = _Transfer(request, self._new_id(), self._clock(), volumes, images)
+            backup.transfer = _Transfer(request, self._new_id(), self._clock(), is_repair, volumes, images)
             backup.shortage = None
             return Begun(backup.transfer.id, bases)
 
@@ -341,6 +347,7 @@ class Vault:
             number = await snapshots.create(list(origins), name, label, kind, check_same_volumes, origins)
             point = describe_point([(each, origins[each.volume]) for each in snapshots.list_records(number=number)])
             backup.received_bytes = 0
+            backup.is_suspect &= not transfer.is_repair
             log.info("recovery point %s of %s: received %s", label, name, format_bytes(point.sent_bytes))
             await self.expire(name)
             await self._storage.on_committed(name, origins)

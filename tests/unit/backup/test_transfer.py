@@ -42,3 +42,17 @@ async def test_data_that_differs_from_its_digest_is_not_restored(bench: VaultBen
     bench.vault.handlers[READ] = damage_and_read
     with pytest.raises(UserError, match="is damaged"):
         await bench.restore(point)
+
+
+async def test_reported_damage_is_repaired_before_the_vault_has_verified_it(bench: VaultBench) -> None:
+    point, disk = await bench.back_up(), bench.target.disk
+    await flip_bit(disk, 0)
+    with pytest.raises(UserError, match="is damaged"):
+        await bench.restore(point)
+    disk.hold("read", times=1)
+    await disk.until_held("read")
+    assert await bench.restore(await bench.back_up()) == bench.source.disk.contents()
+    disk.calls.clear()
+    await bench.back_up()
+    assert not disk.calls_of("read"), "the next transfer is incremental again"
+    await bench.vault.stop()
