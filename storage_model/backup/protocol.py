@@ -3,6 +3,7 @@
 Data is addressed in regions of 64 KiB. The last region of a volume is padded with zeros.
 """
 
+from itertools import pairwise
 from typing import Annotated, Protocol, TypeAlias
 
 from msgspec import Meta
@@ -71,6 +72,10 @@ class BeginRequest(Request, frozen=True):
     volumes: Annotated[tuple[VolumeShape, ...], Meta(min_length=1, max_length=1024)]
     tracked: dict[str, _Id]
 
+    def validate(self) -> None:
+        if len({each.name for each in self.volumes}) < len(self.volumes):
+            raise ValueError("two volumes have the same name")
+
 
 class Base(Message, frozen=True):
     """The recovery point of one volume on which a transfer builds."""
@@ -108,6 +113,10 @@ class ScanRequest(PointRequest, frozen=True):
 class RegionsRequest(PointRequest, frozen=True):
     volume: _Name
     regions: Annotated[list[Unsigned], Meta(max_length=BATCH_REGIONS)]
+
+    def validate(self) -> None:
+        if not all(first < second for first, second in pairwise(self.regions)):
+            raise ValueError("the regions do not ascend")
 
 
 class WriteRequest(RegionsRequest, frozen=True):

@@ -9,7 +9,6 @@ import logging
 from asyncio import Lock, create_task, gather, shield
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
 from typing import Any, Protocol, TypeAlias
 
 from storage_model.backup import protocol
@@ -144,6 +143,7 @@ class Vault:
         }
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+        request.validate()  # unlike the JSON decoder, the transport does not call this
         try:
             result: ResultT = await self.handlers[spec](request)
         except SideFileDamaged:
@@ -296,8 +296,8 @@ class Vault:
         backup, length_bytes = self._backups[request.name], len(regions) * REGION_BYTES
         if (image := transfer.images.get(request.volume)) is None:
             raise _explain_missing(request)
-        is_ordered = all(first < second for first, second in pairwise([*regions, count_regions(image.size_bytes)]))
-        if not is_ordered or (data is not None and len(data) != length_bytes):
+        is_outside = max(regions, default=0) >= count_regions(image.size_bytes)
+        if is_outside or (data is not None and len(data) != length_bytes):
             raise UserError("a write is malformed", fix="use the same version of pairvol as the vault")
 
         async def write() -> None:

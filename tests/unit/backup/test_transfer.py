@@ -2,7 +2,7 @@
 
 import pytest
 
-from storage_model.backup.protocol import READ, RegionsRequest
+from storage_model.backup.protocol import HASH, READ, RegionsRequest
 from storage_model.errors import UserError
 from storage_model.volume import MediumFailure
 from tests.support.snapshot_storage import flip_bit
@@ -56,3 +56,8 @@ async def test_reported_damage_is_repaired_before_the_vault_has_verified_it(benc
     await bench.back_up()
     assert not disk.calls_of("read"), "the next transfer is incremental again"
     await bench.vault.stop()
+
+
+async def test_repeated_regions_are_rejected(bench: VaultBench) -> None:
+    with pytest.raises(ValueError, match="do not ascend"):
+        await bench.vault.call(HASH, RegionsRequest("v", (await bench.back_up()).id, "v", [0, 1, 1]))
