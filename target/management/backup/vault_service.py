@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import os
+import resource
 import secrets
 import time
 from collections.abc import Collection, Iterator
@@ -18,11 +20,12 @@ from target.array.array import Array
 from target.array.reload import Reloader
 from target.backup.vault import Vault, describe_point
 from target.configuration.lun_history import first_free
-from target.configuration.volumes import Pending, check_name
+from target.configuration.volumes import MAX_VOLUMES, Pending, check_name
 from target.management.backup.transport import VaultServer
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.setup.exchange import server_context
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
+from target.snapshots.side_file import bitmap_bytes
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
 log = logging.getLogger("pairvol.backup")
@@ -92,6 +95,7 @@ class _VaultVolumes:
     async def provide(self, name: str, shape: VolumeShape) -> str:
         async with self._lock:
             volume = next(each for each in self._list_candidates(name, shape.name) if _fits(each, name, shape))
+            self._check_limits(volume.name, shape.size_bytes)
             if volume.config is None:
                 used = {each.lun for each in self._reloader.config.volumes}
                 used |= {each.lun for each in self._reloader.lun_history}
@@ -101,6 +105,26 @@ class _VaultVolumes:
             await self._array.volumes.require(volume.name).check_responds()
             await volume.grow(shape.size_bytes)
             return volume.name
+
+    def _check_limits(self, volume: str, size_bytes: int) -> None:
+        """Raise UserError if one more point of each vault volume would take over half of a resource of the array.
+
+        Each point keeps a file open and a bitmap in memory, also if it has no data. Without this limit, a holder of the
+        token could keep the vault from starting, or from promoting the existing points.
+        """
+        volumes = {each.name: each.size_bytes or 0 for each in self._reloader.config.volumes if each.backup}
+        volumes[volume] = size_bytes
+        sizes = [*volumes.values(), *(each.size_bytes for each in self._array.snapshots.list_records())]
+        for label, needed, available in (
+            ("volumes", len(volumes), MAX_VOLUMES),
+            ("open files", len(volumes) + len(sizes), resource.getrlimit(resource.RLIMIT_NOFILE)[0]),
+            ("bytes of memory", sum(map(bitmap_bytes, sizes)), os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()),
+        ):
+            if needed > available // 2:
+                raise UserError(
+                    f"its recovery points would need {needed} {label}, and the limit is {available // 2}",
+                    fix="keep fewer points with pairvol backup vault --keep, or use another vault",
+                )
 
     def _list_candidates(self, name: str, volume: str) -> Iterator[VolumeDropIn]:
         """Yield the possible vault volumes. A source volume that was replaced by a smaller one needs the next."""

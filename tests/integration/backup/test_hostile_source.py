@@ -1,0 +1,42 @@
+"""An attacker who has the vault's token must not make the existing recovery points unusable."""
+
+import resource
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from storage_model.backup.protocol import BEGIN, COMMIT, MAX_VOLUME_BYTES, BeginRequest, CommitRequest, VolumeShape
+from storage_model.errors import UserError
+from target.management.backup.transport import VaultClient
+from target.management.setup.token import VaultToken
+from tests.support.backups import SIZE_BYTES, read_all, running_installation, scribble
+
+_DESCRIPTORS = 80
+
+
+async def flood(vault: VaultClient) -> None:
+    for name in map("flood{}".format, range(_DESCRIPTORS)):
+        begun = await vault.call(BEGIN, BeginRequest(name, "x", 1, (VolumeShape("v", 4096, 512),), {}))
+        await vault.call(COMMIT, CommitRequest(name, begun.id, {"v": "0"}))
+
+
+@pytest.mark.slow
+async def test_point_is_promoted_after_absurd_volumes_and_a_flood_of_backups(tmp_path: Path) -> None:
+    async with running_installation(tmp_path) as installation:
+        berlin, oslo = installation.sites.berlin, installation.oslo
+        await scribble(berlin, "db")
+        data, _ = await read_all(berlin, "db", "log"), await installation.add_backup()
+        resource.prlimit(oslo.process.pid, resource.RLIMIT_NOFILE, (_DESCRIPTORS, _DESCRIPTORS))
+        with VaultClient(VaultToken.decode(installation.token)) as vault:
+            for size_bytes, block in [(SIZE_BYTES + 1, 512), (1, 512), (512, 0), (512, -1), (MAX_VOLUME_BYTES, 512)]:
+                with suppress(UserError):
+                    await vault.call(BEGIN, BeginRequest("shop", "x", 1, (VolumeShape("db", size_bytes, block),), {}))
+            with pytest.raises(UserError, match="open files, and the limit is 40"):
+                await flood(vault)
+        await oslo.manage("backup promote", name="shop", new_name="drill")
+        await oslo.kill()
+        await oslo.start()
+        await oslo.manage("backup promote", name="shop")
+        assert await read_all(oslo, "db", "log") == data
+        assert "Traceback" not in oslo.log
