@@ -364,12 +364,16 @@ class ArraySnapshots:
         if prepare is not None:
             await prepare()
         # Creations are excluded only now, because a resync may be waiting for its image.
-        async with self._exclude_creation(each.volume for each in records), self._lock_snapshot(number):
-            self._check_not_sanitizing(each.volume for each in records)
-            records = self.require_state(number, SnapshotState.VALID)
-            await self._save_locked(
-                [replace(each, state=SnapshotState.RESTORING, restore=intents[each.volume]) for each in records]
-            )
+        async with self._exclude_creation(each.volume for each in records):
+            for volume, intent in intents.items():
+                if intent.marker_offset_bytes is not None:  # again, for the snapshots that were taken meanwhile
+                    await self.get_snapshots(volume).preserve([(intent.marker_offset_bytes, 1)])
+            async with self._lock_snapshot(number):
+                self._check_not_sanitizing(each.volume for each in records)
+                records = self.require_state(number, SnapshotState.VALID)
+                await self._save_locked(
+                    [replace(each, state=SnapshotState.RESTORING, restore=intents[each.volume]) for each in records]
+                )
 
     async def write_back(self, number: int, on_progress: Callable[[int], None]) -> None:
         """Roll back the volumes of a RESTORING snapshot. ``on_progress`` receives the bytes of each step."""

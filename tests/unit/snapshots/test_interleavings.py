@@ -172,3 +172,15 @@ async def test_long_operations_on_cached_data_let_the_event_loop_run() -> None:
     assert await count_turns(volume.chain.check_restore(older)) >= scan_turns + 10
     assert await count_turns(volume.chain.restore(older, lambda _: None)) >= scan_turns + 10
     assert await read_all() == {block(0)}
+
+
+async def test_snapshot_taken_while_a_restore_is_prepared_does_not_get_its_marker() -> None:
+    bench = await make_bench()
+    before = bench.disk.contents()
+
+    async def prepare() -> None:
+        await bench.create("3")
+
+    await bench.snapshots.begin_restore(1, prepare)
+    await bench.snapshots.restore(1)
+    assert await bench.volume.chain.read(3, 0, len(before)) == before
