@@ -16,6 +16,8 @@ from types import FrameType
 from tests.simulation.campaign import SEEDS, results
 from tests.simulation.catching_seeds import refresh_catching_seeds
 from tests.simulation.mutants import MUTANTS, apply_mutant
+from tests.simulation.vault.mutants import BACKUP_MUTANTS
+from tests.simulation.vault.world import run_backup_seed
 from tests.simulation.world import run_seed
 
 _FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
@@ -38,8 +40,9 @@ def _arguments() -> argparse.ArgumentParser:
     )
     parser.add_argument("--minutes", type=float, metavar="M", help="start no seed after M minutes (default: no limit)")
     parser.add_argument("--stretched", action="store_true", help="run only odd seeds, which have stretched pairs")
+    parser.add_argument("--backups", action="store_true", help="simulate backups to a vault instead of replication")
     parser.add_argument("--keep-going", action="store_true", help="list all failing seeds; do not stop at the first")
-    parser.add_argument("--variant", metavar="NAME", help=f"apply a mutant: {', '.join(MUTANTS)}")
+    parser.add_argument("--variant", metavar="NAME", help=f"apply a mutant: {', '.join(MUTANTS | BACKUP_MUTANTS)}")
     parser.add_argument(
         "--refresh-mutants",
         action="store_true",
@@ -57,8 +60,11 @@ def _check(options: argparse.Namespace) -> str:
         return f"--seed must be from 0 to {SEEDS - 1}"
     if options.minutes is not None and not 0 < options.minutes < math.inf:
         return "--minutes must be a finite number greater than 0"
-    if options.variant is not None and options.variant not in MUTANTS:
-        return f"--variant {options.variant}: not one of {', '.join(MUTANTS)}"
+    if options.backups and (options.stretched or options.refresh_mutants):
+        return "--backups cannot be combined with --stretched or --refresh-mutants"
+    mutants = BACKUP_MUTANTS if options.backups else MUTANTS
+    if options.variant is not None and options.variant not in mutants:
+        return f"--variant {options.variant}: not one of {', '.join(mutants)}"
     if not 1 <= options.jobs <= _JOBS_MAX:
         return f"--jobs must be from 1 to {_JOBS_MAX}"
     if options.log is not None and (options.seed is None or options.seeds is not None or options.log < 0):
@@ -70,7 +76,7 @@ def _one(options: argparse.Namespace) -> int:
     """Run a single seed, print its digest and any violation, and return the exit status."""
     lines = _TAIL_LINES if options.log is None else options.log
     with apply_mutant(options.variant):
-        result = run_seed(options.seed, verbose=True, digest=True, tail=lines)
+        result = (run_backup_seed if options.backups else run_seed)(options.seed, verbose=True, digest=True, tail=lines)
     if result.violations or options.log is not None:
         print("\n".join(result.tail))
     print(f"seed {result.seed}: {result.events} events, {result.virtual_seconds:.1f} virtual seconds")
@@ -90,7 +96,7 @@ def _many(options: argparse.Namespace) -> int:
     outcomes: Counter[str] = Counter()
     events = checked = explained = done = failed = 0
     seeds = range(first | 1, first + 2 * count, 2) if options.stretched else range(first, first + count)
-    for result in results(seeds, options.variant, options.jobs):
+    for result in results(seeds, options.variant, options.jobs, run_backup_seed if options.backups else run_seed):
         done += 1
         events += result.events
         checked += result.checked
@@ -102,8 +108,9 @@ def _many(options: argparse.Namespace) -> int:
             print(f"seed {result.seed}: {result.violations[0].splitlines()[0]}", flush=True)
         elif result.violations:
             print(f"seed {result.seed} failed (run {done} of {count})\n")
-            _one(argparse.Namespace(seed=result.seed, variant=options.variant, log=None))
+            _one(argparse.Namespace(seed=result.seed, variant=options.variant, log=None, backups=options.backups))
             name = f" --variant {options.variant}" if options.variant else ""
+            name += " --backups" if options.backups else ""
             print(f"to reproduce: scripts/simulate --seed {result.seed}{name}", flush=True)
             return _FAILED
         if time.monotonic() > end:
@@ -113,8 +120,9 @@ def _many(options: argparse.Namespace) -> int:
             print(f"{done} of {count} seeds", flush=True)
     seconds = time.monotonic() - begun
     print(f"{done} seeds, {events} events in {seconds:.1f} s: {events / seconds:.0f} events a second")
+    reservations = "" if options.backups else f", {explained} results checked against reservation state"
     print(
-        f"{checked} blocks read and checked, {explained} results checked against reservation state; "
+        f"{checked} blocks read and checked{reservations}; "
         + ", ".join(f"{kind} {n}" for kind, n in sorted(outcomes.items()))
     )
     print("faults: " + ", ".join(f"{kind} {number}" for kind, number in sorted(faults.items())), flush=True)

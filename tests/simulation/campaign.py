@@ -2,7 +2,7 @@
 
 import multiprocessing
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from tests.simulation.mutants import apply_mutant
 from tests.simulation.run import Result
@@ -11,16 +11,18 @@ from tests.simulation.world import run_seed
 SEEDS = 1 << 32
 
 
-def run(job: tuple[int, str | None]) -> Result:
-    """Run one job, given as (seed, mutant name or None)."""
-    seed, name = job
+def run(job: tuple[Callable[[int], Result], int, str | None]) -> Result:
+    """Run one job, given as (simulation, seed, mutant name or None)."""
+    simulate, seed, name = job
     with apply_mutant(name):
-        return run_seed(seed)
+        return simulate(seed)
 
 
-def results(seeds: Sequence[int], name: str | None, jobs: int) -> Iterator[Result]:
+def results(
+    seeds: Sequence[int], name: str | None, jobs: int, simulate: Callable[[int], Result] = run_seed
+) -> Iterator[Result]:
     """Yield the results of ``seeds`` in order. No worker outlives the iteration."""
-    wanted, count = [(seed % SEEDS, name) for seed in seeds], len(seeds)
+    wanted, count = [(simulate, seed % SEEDS, name) for seed in seeds], len(seeds)
     if jobs == 1 or count == 1:
         yield from map(run, wanted)
         return
