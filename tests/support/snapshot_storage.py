@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord
@@ -94,12 +94,10 @@ class Bench:
             FakeCatalog(power),
         )
 
-    async def start(self) -> None:
+    async def start(self, clock: Callable[[], float] = lambda: 0.0) -> None:
         self.changed = asyncio.Event()
         """Set after a record has changed."""
-        self.snapshots = ArraySnapshots(
-            self.catalog, lambda: 0.0, lambda _: asyncio.sleep(0), on_changed=self.changed.set
-        )
+        self.snapshots = ArraySnapshots(self.catalog, clock, lambda _: asyncio.sleep(0), on_changed=self.changed.set)
         self.volume = await self.snapshots.attach("v", self.disk, self.store)
 
     async def create(self, name: str) -> int:

@@ -1,0 +1,104 @@
+"""The times at which schedules run, under virtual time, with real snapshots and a real vault."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from storage_model.management.catalog import BackupSchedule, SnapshotSchedule
+from target.management.backup import scheduler
+from target.management.backup.scheduler import MAX_RETRY_SECONDS, Scheduler
+from tests.support.snapshot_storage import Bench
+from tests.support.vault_bench import VaultBench
+
+EVERY = 300
+_START = 1_800_000_000 + EVERY // 2
+"""A Unix time in the middle of a period."""
+
+
+def make_array(source: Bench) -> MagicMock:
+    """Return a stand-in for an array without a peer, which serves the volume of ``source``."""
+    config = MagicMock(pending=None, encrypted=False, rbd=None, backup="", block_length=512)
+    volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, check_responds=AsyncMock())
+    volume.name, volume.unit = "v", MagicMock(volume=source.volume, is_restoring=False, offline=None)
+    volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamp=AsyncMock())
+    volumes.__getitem__.return_value = volume
+    return MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None)
+
+
+class Site:
+    """One schedule of ``kind``, whose results are the snapshots of ``results``. ``offset`` sets the site's clock."""
+
+    def __init__(self, bench: VaultBench, kind: str) -> None:
+        self.offset = _START
+        self.results = bench.target if kind == "backup" else bench.source
+        self._source, self._catalog = bench.source, MagicMock()
+        self._catalog.version.catalog = SimpleNamespace(
+            backups={"v": BackupSchedule("1", EVERY, "oslo", "")} if kind == "backup" else {},
+            schedules={"v": SnapshotSchedule("1", EVERY, 2)} if kind == "snapshot" else {},
+        )
+
+    def time(self) -> float:
+        return self.offset + self.monotonic()
+
+    def monotonic(self) -> float:
+        return asyncio.get_running_loop().time()
+
+    async def start(self) -> None:
+        await self._source.start(self.time)
+        self.scheduler = Scheduler(make_array(self._source), MagicMock(), self._catalog, AsyncMock())
+        await self.scheduler.start()
+
+    async def count_runs(self, seconds: float) -> int:
+        """Return the number of snapshots or recovery points that are taken in the next ``seconds``."""
+        before = max(self.results.store.files, default=0)
+        await asyncio.sleep(seconds)
+        return max(self.results.store.files) - before
+
+
+@pytest.fixture(params=["snapshot", "backup"])
+async def site(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    site = Site(bench := await VaultBench().start(), request.param)
+    bench.clock = site.monotonic  # so the two clocks differ by decades
+    client = MagicMock(call=bench.vault.call)
+    client.__enter__.return_value = client
+    monkeypatch.setattr(scheduler, "VaultClient", lambda *_: client)
+    monkeypatch.setattr(scheduler, "VaultToken", MagicMock())
+    monkeypatch.setattr(scheduler, "load_settings", lambda _: None)
+    monkeypatch.setattr(scheduler, "time", site)
+    await site.start()
+    assert await site.count_runs(5) == 1
+    yield site
+    await site.scheduler.stop()
+
+
+async def test_schedule_runs_at_the_start_of_each_period(site: Site) -> None:
+    assert [await site.count_runs(each) for each in (EVERY // 2 - 6, 2, 3 * EVERY)] == [0, 1, 3]
+
+
+@pytest.mark.parametrize("periods", [-100_000, -1, 1, 100_000])
+async def test_clock_jump_causes_no_burst_no_gap_and_no_expiry(site: Site, periods: int) -> None:
+    assert await site.count_runs(EVERY) == 1
+    site.offset += periods * EVERY
+    assert await site.count_runs(10) <= 1
+    assert site.results.states == ["valid", "valid"]
+    assert [await site.count_runs(EVERY) for _ in range(3)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize(("downtime", "runs"), [(10, 0), (50 * EVERY, 1)])
+async def test_restart_runs_once_only_if_periods_were_missed(site: Site, downtime: int, runs: int) -> None:
+    await site.scheduler.stop()
+    await asyncio.sleep(downtime)
+    await site.start()
+    assert await site.count_runs(60) == runs
+
+
+async def test_failed_run_is_reported_and_retried_within_its_period(site: Site) -> None:
+    site.results.store.is_full = True
+    assert await site.count_runs(3 * EVERY) == 0
+    assert "the disk is full" in site.scheduler.update()[0].problem
+    site.results.store.is_full = False
+    await asyncio.sleep(MAX_RETRY_SECONDS + 2)
+    assert site.results.states == ["valid", "valid"] and not site.scheduler.update()[0].problem

@@ -1,0 +1,153 @@
+"""The limits of a vault's listener and of its client, over TLS on loopback."""
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from msgspec import msgpack
+
+from scripts.harness.processes import free_port
+from storage_model.backup.protocol import (
+    BATCH_REGIONS,
+    COMMIT,
+    LIST,
+    READ,
+    CommitRequest,
+    ListRequest,
+    RegionsRequest,
+)
+from storage_model.errors import UserError
+from storage_model.options.address import Address
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
+from target.management.backup import transport
+from target.management.backup.transport import PROTOCOL_VERSION, VaultClient, VaultServer
+from target.management.setup.exchange import client_context, server_context
+from target.management.setup.token import VaultToken, certificate_fingerprint
+from target.replication.link.tls import generate_service_certificate
+from tests.support.vault_bench import VaultBench
+
+_SECRET, _MAX_CLIENTS = b"secret", 40
+
+
+def frame(value: object) -> bytes:
+    return len(data := msgpack.encode(value)).to_bytes(4) + data
+
+
+HELLO = frame((PROTOCOL_VERSION, _SECRET))
+READ_REQUEST = RegionsRequest("v", "0", "v", [0])
+
+
+class Listener:
+    """The ``server`` of a vault, with a ``client`` that has its token."""
+
+    def __init__(self, bench: VaultBench, path: Path) -> None:
+        made = generate_service_certificate("vault", "127.0.0.1")
+        path.write_text(made.certificate + made.private_key)
+        fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(made.certificate))
+        self.token = VaultToken(Address("127.0.0.1", free_port()), fingerprint, _SECRET)
+        self.server = VaultServer(bench.vault, server_context(str(path), str(path)), _SECRET)
+        self.client, self.disk = VaultClient(self.token), bench.target.disk
+        self.writers: list[asyncio.StreamWriter] = []
+
+    async def send(self, data: bytes) -> asyncio.StreamReader:
+        """Open a connection, which has TLS unless ``data`` is empty."""
+        reader, writer = await asyncio.open_connection(*self.token.address, ssl=client_context() if data else None)
+        self.writers.append(writer)
+        writer.write(data)
+        return reader
+
+
+async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
+    received = b""
+    with suppress(ConnectionError):
+        async with asyncio.timeout(20):
+            while data := await reader.read(4096):
+                received += data
+    return received
+
+
+@pytest.fixture
+async def listener(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listener]:
+    """A vault with one point, which it must still serve after the test. No login times out."""
+    errors: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+    monkeypatch.setattr(transport, "MAX_CLIENTS", _MAX_CLIENTS)
+    monkeypatch.setattr(transport, "CONNECT_TIMEOUT_SECONDS", 60)
+    listener = Listener(bench := await VaultBench().start(), tmp_path / "vault.pem")
+    point = await bench.back_up()
+    await listener.server.start(listener.token.address)
+    with listener.client:
+        yield listener
+        assert (await listener.client.call(LIST, ListRequest("v"))).points == (point,)
+    for writer in listener.writers:
+        writer.transport.abort()
+    await listener.server.stop()
+    assert not errors
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param((257).to_bytes(4), id="long login"),
+        pytest.param(frame(("list", {})), id="no login"),
+        pytest.param(frame((PROTOCOL_VERSION, b"wrong")) + frame(("list", {})), id="wrong secret"),
+        pytest.param(frame((PROTOCOL_VERSION + 1, _SECRET)) + frame(("list", {})), id="newer protocol"),
+        pytest.param(HELLO + (3 << 20).to_bytes(4), id="long request"),
+        pytest.param(HELLO + b"\0\0\0\1\xc1", id="not MessagePack"),
+    ],
+)
+async def test_bad_frame_closes_the_connection_without_a_result(listener: Listener, data: bytes) -> None:
+    assert b"oslo" not in await read_until_closed(await listener.send(data))
+
+
+async def test_request_may_have_one_batch_and_a_plain_name(listener: Listener) -> None:
+    batch = list(range(BATCH_REGIONS))
+    assert len(await listener.client.call(READ, replace(READ_REQUEST, regions=batch))) == BATCH_REGIONS * REGION_BYTES
+    for regions, volume in [([*batch, BATCH_REGIONS], "v"), ([-1], "v"), ([0], "../v")]:
+        with pytest.raises(UserError, match="Expected"):
+            await listener.client.call(READ, replace(READ_REQUEST, regions=regions, volume=volume))
+
+
+async def test_unauthenticated_clients_evict_only_each_other(listener: Listener) -> None:
+    await listener.client.call(LIST, ListRequest())  # the fixture uses this connection again, without a retry
+    readers = [await listener.send(b"") for _ in range(HTTP_CONNECTION_LIMITS[1] + 1)]
+    await read_until_closed(readers[0])
+    assert not readers[1].at_eof()
+
+
+async def test_client_over_the_limit_evicts_the_oldest(listener: Listener) -> None:
+    readers = []
+    for _ in range(_MAX_CLIENTS + 1):
+        readers.append(await listener.send(HELLO))
+        await readers[-1].readexactly(4)
+    await read_until_closed(readers[0])
+
+
+async def test_silent_client_is_disconnected(listener: Listener) -> None:
+    with patch.object(transport, "CONNECT_TIMEOUT_SECONDS", 0.01):
+        await read_until_closed(await listener.send(b""))
+
+
+async def test_request_to_a_stalled_disk_times_out(listener: Listener) -> None:
+    listener.disk.hold("read")
+    with patch.object(transport, "REQUEST_TIMEOUT_SECONDS", 0.1), pytest.raises(UserError, match="does not answer"):
+        await listener.client.call(READ, READ_REQUEST)
+
+
+async def test_read_is_repeated_after_a_disconnection_and_commit_is_not(listener: Listener) -> None:
+    async def restart() -> None:
+        await listener.server.stop()
+        await listener.server.start(listener.token.address)
+
+    data = await listener.client.call(READ, READ_REQUEST)
+    await restart()
+    assert await listener.client.call(READ, READ_REQUEST) == data
+    await restart()
+    with pytest.raises(UserError, match="does not answer"):
+        await listener.client.call(COMMIT, CommitRequest("v", "0", {}))
