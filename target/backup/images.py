@@ -132,7 +132,9 @@ class SnapshotImage(_LocalImage):
         assert isinstance(self.chain, SnapshotChain), "RBD volumes have no backups"
         view = memoryview(data or bytes(len(regions) * REGION_BYTES))
         pieces = {region: view[index * REGION_BYTES :][:REGION_BYTES] for index, region in enumerate(regions)}
-        await asyncio.shield(self.chain.overwrite(self.number, pieces))  # it also writes to an older snapshot's file
+        task = asyncio.create_task(self.chain.overwrite(self.number, pieces))
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # the caller may have been cancelled
+        await asyncio.shield(task)  # it also writes to an older snapshot's file
 
 
 @dataclass(frozen=True, slots=True)
