@@ -143,7 +143,8 @@ class _Job(ABC, Generic[_ScheduleT]):
         if control is None or control.replica.role is PairRole.SMPL:
             return self.schedule.site == array.config.serial or array.peer is None
         is_primary = classify_access(control.replica) in (AccessCase.P_VOL, AccessCase.P_VOL_FENCE_LEVEL)
-        return is_primary and members[0].unit.offline is None
+        may_be_stale = control.replica.is_failover_ready and not control.replica.is_connected  # until the tiebreak ends
+        return is_primary and not may_be_stale and members[0].unit.offline is None
 
     def _find_period(self, unix_time: float) -> int:
         return find_period(unix_time, self.schedule.every_seconds)

@@ -239,3 +239,16 @@ async def test_volumes_of_a_vault_are_labelled_and_refused_by_other_commands(ins
         f"volume set {name} --active-passive",
     ):
         assert "run pairvol backup promote shop" in (await oslo.cli(*line.split())).error, line
+
+
+@pytest.mark.slow
+async def test_restarted_primary_sends_no_stale_point_before_its_tiebreak(installation: Installation) -> None:
+    sites = installation.sites
+    await installation.add_backup()
+    await sites.berlin.kill()
+    await scribble(sites.paris, "db")
+    await sites.paris.kill()
+    await sites.witness.stop()
+    await sites.berlin.start()
+    with pytest.raises(UserError, match="primary site"):
+        await sites.berlin.manage("backup run", name="shop")
