@@ -34,7 +34,7 @@ from target.backup.transfer import download, explain_damage, temporary_snapshot
 from target.configuration.volumes import Pending, check_name
 from target.management.backup.restored_volumes import settle_volumes, show_volumes
 from target.management.backup.scheduler import describe_source, index_members
-from target.management.backup.schedules import connect, require_vault
+from target.management.backup.schedules import connect, explain_no_backup, require_vault
 from target.management.catalog.change import CatalogChange
 from target.management.catalog.volume_drop_in import VolumeDropIn
 from target.management.context import Context, handles
@@ -59,7 +59,7 @@ async def restore_backup(context: Context, request: BackupRestoreRequest) -> Bac
             if request.new_name is None and any(_find_volume(context, each) for each in point.volumes):
                 return await _restore_in_place(context, vault, point, request)
             return await _add_volumes(context, vault, point, request)
-    raise _explain_no_points(request)
+    raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
 
 
 @handles(BACKUP_PROMOTE)
@@ -67,16 +67,12 @@ async def promote_backup(context: Context, request: PromoteRequest) -> BackupRes
     """Serve a recovery point at the vault. The volumes are copies, so that no host write can endanger a point."""
     vault = require_vault(context).vault
     if (point := await _find_point(vault, request)) is None:
-        raise _explain_no_points(request)
+        raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
     result = await _add_volumes(context, vault, point, request)
     if request.new_name is None:  # otherwise it is a drill, and the source still sends backups
         await vault.retire(point.name)
         context.scheduler.update()
     return result
-
-
-def _explain_no_points(request: PromoteRequest) -> UserError:
-    return UserError(f"there is no recovery point of {request.name[:80]}", fix="see pairvol backup list")
 
 
 async def _find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoint | None:

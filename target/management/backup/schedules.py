@@ -174,7 +174,7 @@ async def remove_backup(context: Context, request: BackupRequest) -> ScheduleRes
             await context.present(Plan((f"expect no further backups of {name}, and keep its recovery points",)))
             await service.vault.retire(name)
         else:
-            raise UserError(f"there is no backup of {name}", fix="see pairvol backup list")
+            raise explain_no_backup(context, name, "backup", "see pairvol backup list")
     return _describe(change, ScheduleKind.BACKUP, name)
 
 
@@ -184,7 +184,9 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     name, scheduler = check_name(request.name, "NAME"), context.scheduler
     scheduler.update()
     if (job := scheduler.backups.get(name)) is None:
-        raise UserError(f"there is no backup of {name}", fix=f"add one with pairvol backup add {name} TOKEN")
+        if scheduler.vault_service is not None and name in scheduler.vault_service.vault.list_points():
+            raise UserError(f"{context.site} only receives the backups of {name}", fix="run the command at the source")
+        raise explain_no_backup(context, name, "backup", f"add one with pairvol backup add {name} TOKEN")
     if not job.status.is_active:
         raise UserError(
             f"{context.site} is not the primary site of {name}",
@@ -201,6 +203,19 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
         return await report_while(context, job.run_now(), describe_progress)
     finally:
         scheduler.update()
+
+
+def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> UserError:
+    """Return the error that ``name`` has no ``missing`` object, or else that it is backed up with its group."""
+    members, service = index_members(context.array), context.scheduler.vault_service
+    points = {} if service is None else service.vault.list_points()
+    volumes = {group: [origin.volume for _, origin in each[-1]] for group, each in points.items()}
+    for group in context.catalog.version.catalog.backups:
+        volumes[group] = [each.name for each in members.get(group, ())]
+    for group, names in volumes.items():
+        if group != name and name in names:
+            return UserError(f"volume {name} is backed up with its group {group}", fix=f"give {group} instead")
+    return UserError(f"there is no {missing} of {name[:80]}", fix=fix)
 
 
 def connect(context: Context, name: str | None, token: str | None) -> list[AbstractContextManager[VaultAccess]]:
@@ -241,7 +256,7 @@ async def list_backups(context: Context, request: BackupListRequest) -> BackupLi
     statuses = [each for each in context.scheduler.update() if each.kind is not ScheduleKind.SNAPSHOT]
     statuses = [each for each in statuses if name in (None, each.name)]
     if name is not None and not (any(lists) or statuses or errors):
-        raise UserError(f"there is no recovery point of {name}", fix="omit the name to list all backups")
+        raise explain_no_backup(context, name, "recovery point", "omit the name to list all backups")
     return BackupList(tuple(statuses), tuple(each for points in lists for each in points), tuple(errors))
 
 

@@ -120,6 +120,16 @@ async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: 
     assert await read_all(berlin, "own", "new") == [*data, bytes(SIZE_BYTES)]
 
 
+async def test_command_for_a_member_names_the_backup_of_its_group(installation: Installation) -> None:
+    berlin, oslo = installation.sites.berlin, installation.oslo
+    await installation.add_backup()
+    for site, verb in ((berlin, "run"), (berlin, "list"), (berlin, "restore"), (berlin, "remove"), (oslo, "promote")):
+        with pytest.raises(UserError, match="volume db is backed up with its group shop"):
+            await site.manage(f"backup {verb}", name="db")
+    with pytest.raises(UserError, match="oslo only receives the backups of shop"):
+        await oslo.manage("backup run", name="shop")
+
+
 @pytest.fixture
 async def small_vault(tmp_path: Path, require_root: None) -> AsyncIterator[None]:
     await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", "size=32M,mode=700", "tmpfs", tmp_path / "oslo")
