@@ -133,6 +133,9 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         with VaultClient(token) as vault:  # without the locks, because the vault may be slow
             inventory = await vault.call(LIST, ListRequest(name))
         backup = replace(backup, vault=inventory.site)
+        if _is_own_vault(context, backup.token):
+            text = f"{context.site} is its own vault, so {name} and its backups are lost together"
+            losses.append(Loss(LossKind.REDUNDANCY, text))
         if inventory.points and (old is None or VaultToken.decode(old.token).fingerprint != token.fingerprint):
             text = (
                 f"the recovery points of an earlier {name} from {inventory.points[-1].site} expire as new ones arrive"
@@ -144,6 +147,11 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         await context.present(Plan((action,), tuple(losses)))
         await change.commit(lambda catalog: catalog.with_backup(name, backup))
     return _describe(change, ScheduleKind.BACKUP, name)
+
+
+def _is_own_vault(context: Context, token: str) -> bool:
+    service = context.scheduler.vault_service
+    return service is not None and service.settings.token.fingerprint == VaultToken.decode(token).fingerprint
 
 
 def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedule | None) -> BackupSchedule:
@@ -232,7 +240,8 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
             f"there is no backup of {name}",
             fix=f"add one with pairvol backup add {name} TOKEN, or name the vault of an earlier one with --vault TOKEN",
         )
-    return [*own, *(VaultClient(VaultToken.decode(token), site) for token, site in sites.items())]
+    others = {token: site for token, site in sites.items() if not (own and _is_own_vault(context, token))}
+    return [*own, *(VaultClient(VaultToken.decode(token), site) for token, site in others.items())]
 
 
 @handles(BACKUP_LIST)

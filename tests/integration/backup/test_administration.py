@@ -130,6 +130,16 @@ async def test_command_for_a_member_names_the_backup_of_its_group(installation: 
         await oslo.manage("backup run", name="shop")
 
 
+async def test_backup_of_a_vault_to_itself_needs_force_and_is_listed_once(installation: Installation) -> None:
+    oslo = installation.oslo
+    await oslo.manage("volume add", name="own", size="1M")
+    with pytest.raises(UserError, match="oslo is its own vault"):
+        await oslo.manage("backup add", name="own", token=installation.token)
+    await oslo.manage("backup add", name="own", token=installation.token, force=True)
+    await oslo.manage("backup run", name="own")
+    assert len((await oslo.manage("backup list"))["points"]) == 1
+
+
 @pytest.fixture
 async def small_vault(tmp_path: Path, require_root: None) -> AsyncIterator[None]:
     await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", "size=32M,mode=700", "tmpfs", tmp_path / "oslo")
