@@ -49,9 +49,10 @@ async def list_store_needs(array: Array, path: Path, size_bytes: int) -> tuple[S
     if (needed_bytes := size_bytes - await measure_allocation(path)) <= 0:
         return ()
     device, _ = await access_store(path, partial(_measure, path))
+    reserve_bytes = 0
     if files := next((each for each in array.volumes.list_side_files().values() if each.device == device), None):
-        needed_bytes += (await files.measure_reserve())[1]
-    return (SpaceNeed(array.config.site_name, str(path), needed_bytes),)
+        _, reserve_bytes = await files.measure_reserve()
+    return (SpaceNeed(array.config.site_name, str(path), needed_bytes + reserve_bytes, reserve_bytes),)
 
 
 async def measure_allocation(path: Path | None) -> int:

@@ -140,6 +140,14 @@ async def test_backup_of_a_vault_to_itself_needs_force_and_is_listed_once(instal
     assert len((await oslo.manage("backup list"))["points"]) == 1
 
 
+async def test_promotion_that_does_not_fit_names_the_reserve(small_vault: None, installation: Installation) -> None:
+    await installation.sites.berlin.manage("volume add", name="big", size="15M")
+    await scribble(installation.sites.berlin, "big", 0, 15 << 20)
+    await installation.add_backup("big")
+    with pytest.raises(UserError, match="including a reserve of"):
+        await installation.oslo.manage("backup promote", name="big")
+
+
 @pytest.fixture
 async def small_vault(tmp_path: Path, require_root: None) -> AsyncIterator[None]:
     await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", "size=32M,mode=700", "tmpfs", tmp_path / "oslo")
