@@ -246,9 +246,15 @@ async def test_restarted_primary_sends_no_stale_point_before_its_tiebreak(instal
     sites = installation.sites
     await installation.add_backup()
     await sites.berlin.kill()
-    await scribble(sites.paris, "db")
+
+    async def has_taken_over() -> bool:
+        return bool((await sites.paris.manage("backup list"))["schedules"][0]["is_active"])
+
+    await wait_until(has_taken_over, within=SECONDS, what="the takeover")
     await sites.paris.kill()
     await sites.witness.stop()
+    start = len(sites.berlin.log)
     await sites.berlin.start()
+    await wait_until(lambda: "connecting to paris" in sites.berlin.log[start:], within=SECONDS, what="the whole start")
     with pytest.raises(UserError, match="primary site"):
         await sites.berlin.manage("backup run", name="shop")
