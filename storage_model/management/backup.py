@@ -159,7 +159,7 @@ class VaultResult(Message, frozen=True):
 
 
 SNAPSHOT_SCHEDULE = CommandSpec("snapshot schedule", ScheduleRequest, ScheduleResult)
-SNAPSHOT_SCHEDULES = CommandSpec("snapshot schedules", Request, ScheduleList, is_read_only=True)
+SNAPSHOT_SCHEDULES = CommandSpec("snapshot schedule list", Request, ScheduleList, is_read_only=True)
 BACKUP_ADD = CommandSpec("backup add", BackupAddRequest, ScheduleResult, local_only=True)
 BACKUP_RUN = CommandSpec("backup run", BackupRequest, RecoveryPoint)
 BACKUP_LIST = CommandSpec("backup list", BackupListRequest, BackupList, is_read_only=True)

@@ -678,6 +678,6 @@ def test_every_command_that_changes_something_has_a_dry_run() -> None:
             lacking.add(command.name)
     assert lacking == {
         "health", "status", "events", "pair wait", "config show", "config profile",
-        *(f"{noun} list" for noun in ("volume", "host", "snapshot", "site", "job")),
+        *(f"{noun} list" for noun in ("volume", "host", "snapshot", "backup", "site", "job")),
         *(f"cci pair{verb}" for verb in ("display", "volchk", "curchk", "evtwait")),
     }  # fmt: skip

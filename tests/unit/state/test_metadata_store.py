@@ -266,19 +266,20 @@ async def test_schema_upgrade_is_atomic_and_one_way(path: Path, monkeypatch: pyt
         await store.save_pairs({"quorum0": RECORDS[1]})
     with monkeypatch.context() as broken:
         breaks = "ALTER TABLE pair ADD COLUMN hue TEXT; ALTER TABLE missing ADD COLUMN hue TEXT;"
-        broken.setattr(metadata_store, "_MIGRATIONS", (breaks,))
+        broken.setattr(metadata_store, "_MIGRATIONS", (*metadata_store._MIGRATIONS, breaks))
         with pytest.raises(UserError, match="cannot be used as the array's metadata"):
             MetadataStore(path, "30095")
     with open_store(path) as store:
         assert store.load_pair("quorum0") == RECORDS[1]
     with monkeypatch.context() as later:
-        later.setattr(metadata_store, "_MIGRATIONS", ("ALTER TABLE peer ADD COLUMN hue TEXT NOT NULL DEFAULT 'red';",))
+        adds = "ALTER TABLE peer ADD COLUMN hue TEXT NOT NULL DEFAULT 'red';"
+        later.setattr(metadata_store, "_MIGRATIONS", (*metadata_store._MIGRATIONS, adds))
         for _ in range(2):
             with open_store(path) as store:
                 assert store.load_pair("quorum0") == RECORDS[1]
                 await store.save_peer_identity("30096", "beef")
                 assert store._fetch_one("SELECT hue FROM peer") == ("red",)
-    with pytest.raises(UserError, match=rf"a later version .*\(format 4, not 3\).* install {re.escape(VERSION)} again"):
+    with pytest.raises(UserError, match=rf"a later version .*\(format 5, not 4\).* install {re.escape(VERSION)} again"):
         MetadataStore(path, "30095")
 
 
@@ -286,7 +287,7 @@ def test_state_of_an_earlier_format_is_rejected_and_left_unchanged(path: Path) -
     with MetadataStore(path, "30095") as store:
         store._database.execute("PRAGMA user_version = 2")
     content = path.read_bytes()
-    with pytest.raises(UserError, match=r"an earlier version of pairvol \(format 2, not 3\).* run that version, or"):
+    with pytest.raises(UserError, match=r"an earlier version of pairvol \(format 2, not 4\).* run that version, or"):
         MetadataStore(path, "30095")
     assert path.read_bytes() == content
 

@@ -97,7 +97,7 @@ def test_frames_that_come_with_the_hello_are_not_lost() -> None:
 
 
 NO_VERSION = (
-    "no common version of the link protocol: the refused array supports {}, the refusing one [4]; install the same"
+    "no common version of the link protocol: the refused array supports {}, the refusing one [4, 5]; install the same"
     " release of pairvol at both sites"
 )
 
@@ -107,7 +107,7 @@ NO_VERSION = (
     [
         (Hello("30097", "30095", ()), "array 30097 is at the other end, but array 30096 is the configured peer"),
         (Hello("30096", "30099", ()), "array 30096 expects array 30099, this is array 30095"),
-        (Hello("30096", "30095", (), (3, 5)), NO_VERSION.format([3, 5])),
+        (Hello("30096", "30095", (), (3, 6)), NO_VERSION.format([3, 6])),
         (Hello("30096", "30095", (), ()), NO_VERSION.format([])),
         (
             Hello("30096", "30095", (), required_features=("key",)),
