@@ -23,7 +23,7 @@ from scripts.harness.managed_sites import ManagedSite, run_module
 from scripts.harness.processes import ChildProcess, Completed, ProcessFailed
 from scripts.harness.waiting import wait_until
 from storage_model.formats import Stored
-from storage_model.health.report import Health
+from storage_model.health.report import Health, Kind, Level
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
 from tests.matrix.hosts import GOOD, Host
@@ -169,10 +169,13 @@ class Installation:
         assert done.status == 0, done
 
     async def until_healthy(self) -> list[Health]:
-        """Wait until both sites are healthy, and return their reports."""
+        """Wait until both sites have no risk other than differing link protocols, and return their reports."""
 
         async def get_report(site: ManagedSite) -> Health:
-            return Health.from_json((await site.cli("health", "--json")).json())
+            done = await site.cli("health", "--json")
+            findings = Health.decode(done.output).findings if done.output else ()
+            risks = {each.kind for each in findings if each.level is not Level.HEALTHY}
+            return Health.decode(done.output) if risks == {Kind.VERSIONS_DIFFER} else Health.from_json(done.json())
 
         return [await wait_until(partial(get_report, site), within=60, retry_on=(ProcessFailed,)) for site in self.both]
 

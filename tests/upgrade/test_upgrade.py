@@ -13,7 +13,9 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.processes import ROOT
 from scripts.harness.waiting import wait_until
+from storage_model.health.report import Level
 from storage_model.process.version import VERSION
+from storage_model.protocol.hello_frames import SCHEDULES_VERSION, VERSIONS
 from tests.matrix.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,
@@ -141,8 +143,12 @@ async def test_rolling_upgrade_loses_no_write(
             await until_written()
             site.root, versions[site.site] = ROOT, VERSION
             await site.start()
+            peer_protocol = old[0].numbers["link"] if site is first else max(VERSIONS)
             for health in await sites.until_healthy():
                 assert {each.name: each.version for each in health.sites} == versions
+                assert health.level is (Level.HEALTHY if peer_protocol == max(VERSIONS) else Level.AT_RISK)
+            planned = await site.cli("snapshot", "schedule", "aa", "--every=1d", "--keep=1", "--dry-run")
+            assert (f"upgrade {other.site} first" in planned.error) == (peer_protocol < SCHEDULES_VERSION)
             await until_written()
             await active_active.verify(site)
             await active_passive.verify(other)
