@@ -23,7 +23,7 @@ from storage_model.options.address import Address
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
-from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, get_remote_host, listen
+from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, accept_tls, get_remote_host, listen
 from storage_model.protocol.management import Failure
 from storage_model.volume import VolumeError
 from target.backup.vault import Vault
@@ -59,7 +59,9 @@ class _Connection:
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self.writer = reader, writer
-        self.abort = writer.transport.abort
+
+    def abort(self) -> None:
+        self.writer.transport.abort()
 
     async def send(self, value: object) -> None:
         self._write(value)
@@ -259,10 +261,7 @@ class VaultServer:
             keepalives.cancel()
 
     async def _authenticate(self, connection: _Connection, host: str) -> None:
-        try:
-            await connection.writer.start_tls(self._tls)
-        except AttributeError:  # asyncio's result if the connection is evicted during the handshake
-            raise ConnectionAbortedError from None
+        await accept_tls(connection.writer, self._tls, 2 * CONNECT_TIMEOUT_SECONDS)
         version, secret = await connection.receive(tuple[int, bytes], _MAX_HELLO_BYTES)
         if not hmac.compare_digest(secret, self._secret):
             error = UserError("the token has been revoked", fix=_TOKEN_FIX)

@@ -23,7 +23,7 @@ from storage_model.formats import decode_json, encode_json
 from storage_model.options.address import Address
 from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
-from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, get_remote_host, listen
+from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, accept_tls, get_remote_host, listen
 from target.replication.witness.key_file import KeyFile
 from target.replication.witness.transactions import Code, Document, RequestError, execute
 
@@ -168,12 +168,8 @@ class WitnessServer:
 
     async def _start_tls(self, connection: _Connection) -> None:
         """Do the handshake, if the server has TLS. Call this before any other await, which could consume its bytes."""
-        if self._credentials is None:
-            return
-        try:
-            await connection.writer.start_tls(self._credentials.tls, ssl_handshake_timeout=CONNECTION_TIMEOUT_SECONDS)
-        except AttributeError:  # asyncio's result if the connection is evicted during the handshake
-            raise ConnectionAbortedError from None
+        if self._credentials is not None:
+            await accept_tls(connection.writer, self._credentials.tls, CONNECTION_TIMEOUT_SECONDS)
 
     async def _respond(self, connection: _Connection) -> tuple[HTTPStatus, Document]:
         try:
