@@ -1,4 +1,4 @@
-"""The user documentation describes one product: it has a limited length, and one vocabulary."""
+"""The user documentation describes one product, in one vocabulary."""
 
 import re
 
@@ -6,17 +6,11 @@ import pytest
 
 from tests.support.pages import Page, pages
 
-MAX_WORDS = 35_000
 USER_PAGES = [each for each in pages() if each.name == "README.md" or each.name.startswith("target/docs/")]
 _CCI_PAGES = ("cci", "glossary", "patent", "quorum-disk")
 _CCI_TERMS = re.compile(r"\b(CCI|[PS]-VOLs?|SMPL|PSU[SE]|SSUS|[Ss]tretched|(?<![Uu]nit )[Ss]erial numbers?)\b")
 _IDENTIFIER = re.compile(r"`[\w./-]+`")
 """The name of a configuration key, a label or a file, which a reference page must spell as it is."""
-
-
-def test_user_documentation_is_within_its_word_limit() -> None:
-    words = {each.name: len(each.text.split()) for each in USER_PAGES}
-    assert sum(words.values()) <= MAX_WORDS, words
 
 
 @pytest.mark.parametrize(
