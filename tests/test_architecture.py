@@ -8,7 +8,7 @@ from functools import cache
 
 import pytest
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 from tests.support import architecture_rules as rules
 from tests.support.architecture_rules import Rule, SourceFile, Violation
 from tests.support.blocking_calls import find_unguarded_calls

@@ -21,9 +21,9 @@ from tempfile import TemporaryDirectory
 from scripts.benchmark.programs import INITIATOR, Programs, output_of, seconds_of
 from scripts.benchmark.rows import GIB, MIB, Load
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import running
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from target.harness.processes import running
 from target.management.setup import commands
 from target.management.setup.options import VAULT_PORT
 from target.management.setup.token import VaultToken

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self, TypeVar
 
-from scripts.harness.arrays import Program
 from storage_model.errors import UserError
+from target.harness.arrays import Program
 
 _ProgramT = TypeVar("_ProgramT", bound=Program)
 _FORMER_COMMANDS = {"serve": ["pairvol-array"], "shim": ["pairvol-shim"], "cci": ["pairctl"]}

@@ -16,14 +16,14 @@ from initiator_shim.pair_client import send_pair_control
 from scripts.benchmark.builds import Build
 from scripts.benchmark.programs import Programs, output_of
 from scripts.benchmark.rows import MIB, Load
-from scripts.harness.arrays import Shim
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import ProcessFailed, running
 from scripts.harness.sites import OPERATOR, STATUS_SECONDS, SiteArray, TwoSites
-from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from target.harness.arrays import Shim
+from target.harness.processes import ProcessFailed, running
+from target.harness.waiting import wait_until
 
 _LUN = 0
 _COPY_SECONDS = 600.0

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from scripts.benchmark.rows import MIB, ROUND_TRIP_SECONDS, Load
-from scripts.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed, free_port, run_to_end
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from target.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed, free_port, run_to_end
+from target.harness.waiting import wait_until
 
 INITIATOR = "iqn.2026-11.org.example:benchmark"
 _TGT_TARGET = "iqn.2026-11.org.example:tgt"

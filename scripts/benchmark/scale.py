@@ -20,12 +20,12 @@ from scripts.benchmark.programs import Programs, output_of, seconds_of
 from scripts.benchmark.rows import GIB, MIB, TIB, Load, format_size
 from scripts.benchmark.sites import TIMEOUT_SECONDS, MeasuredArray, Sites, is_ready
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import ChildProcess, ProcessFailed, run_to_end
-from scripts.harness.waiting import WaitTimeout
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import HostService, PairStatus, VerifyState
+from target.harness.processes import ChildProcess, ProcessFailed, run_to_end
+from target.harness.waiting import WaitTimeout
 
 MIN_SIZE = 0.002
 """The smallest size at which every experiment has something to measure."""

@@ -10,9 +10,9 @@ from scripts.benchmark.builds import THIS_BUILD, Build
 from scripts.benchmark.programs import Programs, Sample, replicating_qemu, tgt
 from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTES, Load, Row, Volume
 from scripts.benchmark.sites import Sites
-from scripts.harness.arrays import Array, Shim
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import running
+from target.harness.arrays import Array, Shim
+from target.harness.processes import running
 
 
 class Result(NamedTuple):

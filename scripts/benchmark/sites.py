@@ -15,14 +15,14 @@ from initiator_shim.pair_client import PairRefused, report_pair_status, send_pai
 from scripts.benchmark.builds import Build
 from scripts.benchmark.programs import Programs
 from scripts.harness.configuration import PairSpec, section
-from scripts.harness.processes import free_port, running
 from scripts.harness.sites import OPERATOR, SERIALS, SiteArray
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, WitnessProcess
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.harness.processes import free_port, running
+from target.harness.waiting import wait_until
 from target.replication.link.tls import generate_certificate
 
 TIMEOUT_SECONDS = 300.0

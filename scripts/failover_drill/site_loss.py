@@ -18,11 +18,11 @@ from scripts.failover_drill.report import Timeline, TimelineEntry
 from scripts.failover_drill.scenario import STRETCHED_PAIR, Site, Timing, initiator_name
 from scripts.failover_drill.sites import EXAMPLES, ArrayView, CopyPorts, demo_array, until
 from scripts.failover_drill.web_ui import WebUi
-from scripts.harness.arrays import Array
-from scripts.harness.processes import free_port
 from scripts.harness.witness import EtcdProcess, WitnessKind, WitnessProcess
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
+from target.harness.arrays import Array
+from target.harness.processes import free_port
 
 LOST, LEFT = Site.A, Site.B
 """The lost site has the P-VOL, so the surviving S-VOL must take over, which is the harder case."""

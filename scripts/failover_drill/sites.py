@@ -13,14 +13,14 @@ from scripts.failover_drill.checks import Statuses, replicas
 from scripts.failover_drill.disk import CommandFailed, Disk
 from scripts.failover_drill.node_protocol import Event, Fields, NodeSettings, Order, decode_line, encode_line
 from scripts.failover_drill.scenario import DATA_PAIRS, QUORUM, Site
-from scripts.harness.arrays import Array, Shim
-from scripts.harness.processes import ROOT, ChildProcess, ProcessFailed, free_port
 from scripts.harness.sites import OPERATOR
-from scripts.harness.waiting import WaitTimeout, wait_until
 from storage_model.errors import PairvolError
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
 from target.faults.proxy import Address
+from target.harness.arrays import Array, Shim
+from target.harness.processes import ROOT, ChildProcess, ProcessFailed, free_port
+from target.harness.waiting import WaitTimeout, wait_until
 
 EXAMPLES = ROOT / "scripts" / "examples"
 _EVENTS_MAX = 20000

@@ -20,11 +20,11 @@ from scripts.failover_drill.sites import (
     state_directory,
 )
 from scripts.failover_drill.web_ui import WebUi
-from scripts.harness.arrays import Array, Shim
 from scripts.harness.broker import BrokerKind, start_broker
-from scripts.harness.processes import ChildProcess, end_all, free_port
 from storage_model.protocol.pair_status import PairStatus
 from target.faults.proxy import CutMode, LinkProxy
+from target.harness.arrays import Array, Shim
+from target.harness.processes import ChildProcess, end_all, free_port
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ import aiohttp
 from aiohttp import web
 
 from scripts.failover_drill.scenario import Site
-from scripts.harness.processes import free_port
+from target.harness.processes import free_port
 
 _REQUEST_TIMEOUT_SECONDS = 4.5
 """The time that a request waits for a running array. The web UI's own requests time out after 5 s."""

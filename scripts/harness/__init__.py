@@ -1,5 +1,5 @@
-"""The process harness that the tests, the demo and the benchmarks share.
+"""The setups that the tests and the benchmarks share, built on the child processes of ``target.harness``.
 
-``arrays`` starts an array or a shim, ``sites`` two arrays with pairs between them, ``witness`` and ``broker`` their
-supporting services. ``configuration`` writes configuration files, and ``waiting`` polls a condition with a deadline.
+``sites`` and ``managed_sites`` start two arrays, ``witness`` and ``broker`` their supporting services.
+``configuration`` writes configuration files.
 """

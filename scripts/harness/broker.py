@@ -6,7 +6,7 @@ import sys
 from enum import StrEnum
 from pathlib import Path
 
-from scripts.harness.processes import ChildProcess, free_port
+from target.harness.processes import ChildProcess, free_port
 
 _MOSQUITTO_PATH = os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin"))
 

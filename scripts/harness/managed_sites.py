@@ -10,14 +10,14 @@ from typing import Any, Self
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import report_pair_status
-from scripts.harness.arrays import Array, Portal
-from scripts.harness.processes import Completed, free_port, run_to_end
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import PairStatus
+from target.harness.arrays import Array, Portal
+from target.harness.processes import Completed, free_port, run_to_end
+from target.harness.waiting import wait_until
 from target.management.setup import commands
 from target.management.setup.bundle import Bundle
 from target.management.setup.token import JoinToken

@@ -7,12 +7,12 @@ from typing import Generic, Self, TypeVar
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import report_pair_status
-from scripts.harness.arrays import Array, Portal
 from scripts.harness.configuration import PairSpec, section
-from scripts.harness.processes import ROOT, free_port
-from scripts.harness.waiting import wait_until
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.faults.proxy import LinkProxy
+from target.harness.arrays import Array, Portal
+from target.harness.processes import ROOT, free_port
+from target.harness.waiting import wait_until
 
 SERIALS = {"a": "30095", "b": "30096"}
 """Array serial numbers by site. The array with the lower one, A, opens the replication link."""

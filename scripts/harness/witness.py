@@ -7,11 +7,11 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Self
 
-from scripts.harness.processes import ChildProcess, free_port
-from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
 from storage_model.process.locations import WITNESS_IDENTITY_FILE
 from target.faults.proxy import LinkProxy
+from target.harness.processes import ChildProcess, free_port
+from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials

@@ -8,9 +8,9 @@ from collections import Counter
 from pathlib import Path
 from typing import Self
 
-from scripts.harness.arrays import Array, Portal
 from scripts.harness.configuration import section
-from scripts.harness.processes import free_port
+from target.harness.arrays import Array, Portal
+from target.harness.processes import free_port
 
 END_SECONDS = 5.0
 PROTECTED_BYTES = 8 << 20

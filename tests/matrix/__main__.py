@@ -14,7 +14,7 @@ from collections import Counter
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from scripts.harness import processes
+from target.harness import processes
 from tests.matrix.cell import Cell, list_cells, run_cell
 from tests.matrix.cli_threads import cli_in_threads
 from tests.matrix.installation import Property

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import Completed
 from target.cli.arguments import argument_parser
 from target.cli.table import load_commands
+from target.harness.processes import Completed
 from tests.matrix.installation import Installation, Property, Violation
 
 _TAKEOVER_SUCCESSES = (0, 1, 2, 4)

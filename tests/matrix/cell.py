@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.waiting import WaitTimeout, wait_until
+from target.harness.waiting import WaitTimeout, wait_until
 from tests.matrix.advice import has_option, is_success, recover, run_confirmed
 from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_snapshots
 from tests.matrix.commands import INVOCATIONS, Invocation, Scope

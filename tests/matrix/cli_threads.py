@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
 from unittest.mock import patch
 
-from scripts.harness.processes import Completed
 from target.cli.main import main
+from target.harness.processes import Completed
 
 _threads = ThreadPoolExecutor(max_workers=256)
 _captured = threading.local()

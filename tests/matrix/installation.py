@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.processes import Completed, ProcessFailed, run_to_end, running
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from target.faults.proxy import LinkProxy
+from target.harness.processes import Completed, ProcessFailed, run_to_end, running
+from target.harness.waiting import wait_until
 from tests.matrix.cli_threads import run_cli
 from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, ZEROS, Contents, Host
 

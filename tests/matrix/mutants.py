@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 
 _PACKAGES = ("initiator_shim", "scripts", "storage_model", "target", "tests")
 

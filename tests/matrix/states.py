@@ -10,10 +10,10 @@ from functools import partial
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import ChildProcess, Completed
-from scripts.harness.waiting import wait_until
 from storage_model.snapshot import TRANSFER_NAME, compute_reserve_bytes
 from target.faults.proxy import CutMode
+from target.harness.processes import ChildProcess, Completed
+from target.harness.waiting import wait_until
 from tests.matrix.advice import run_confirmed, take_over
 from tests.matrix.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region
 from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Installation, Kind, Property, run_tool

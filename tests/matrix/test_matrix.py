@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
-from scripts.harness.processes import ROOT, run_to_end
 from target.cli.client import ClientCommand
 from target.cli.table import load_commands
+from target.harness.processes import ROOT, run_to_end
 from tests.matrix.cell import list_cells
 from tests.matrix.commands import INVOCATIONS, READ_ONLY_COMMANDS
 from tests.matrix.mutants import MUTANTS, Mutant

@@ -6,8 +6,8 @@ from functools import partial
 from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.waiting import wait_until
 from storage_model.options.address import Address
+from target.harness.waiting import wait_until
 from target.management.setup.token import VaultToken
 from tests.matrix.checks import compare_export
 from tests.matrix.hosts import GOOD

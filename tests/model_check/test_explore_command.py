@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 
 COMMAND = [sys.executable, "-m", "tests.model_check"]
 

@@ -12,9 +12,9 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu, lun_to_bytes
 from storage_model.volume import Buffer
+from target.harness.waiting import wait_until
 from target.iscsi.connection import Connection, Phase
 from target.iscsi.events import Limits, TargetDescription
 from target.iscsi.outstanding_commands import OutstandingCommand

@@ -9,7 +9,6 @@ from functools import partial
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataInPdu,
@@ -24,6 +23,7 @@ from storage_model.standards.iscsi_pdu import (
     sense_from_segment,
 )
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from target.harness.waiting import wait_until
 from target.iscsi import transport
 from target.iscsi.connection import Phase
 from target.iscsi.events import Limits

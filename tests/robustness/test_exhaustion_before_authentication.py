@@ -17,7 +17,6 @@ import pytest
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
 from storage_model.standards.iscsi_pdu import (
     LoginResponsePdu,
@@ -28,6 +27,7 @@ from storage_model.standards.iscsi_pdu import (
     TextResponsePdu,
 )
 from storage_model.standards.iscsi_text import format_text
+from target.harness.waiting import wait_until
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.chap import ChapAccount
 from target.iscsi.events import Limits

@@ -11,9 +11,9 @@ import pytest
 import pytest_asyncio
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
+from target.harness.waiting import wait_until
 from tests.conformance.scsi.bench import make_bench
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.supported_commands import ANSWERED_WITHOUT_A_UNIT, SUPPORTED

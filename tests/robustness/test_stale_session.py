@@ -1,7 +1,7 @@
 """The stale session of a host that lost power must not lock that host out of its own reservation."""
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, ScsiResponsePdu
+from target.harness.waiting import wait_until
 from target.iscsi.events import Limits
 from tests.robustness.gated_array import GatedArray, gated_array
 from tests.support.raw_initiator import RawInitiator

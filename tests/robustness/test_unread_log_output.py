@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.processes import ROOT, die_with_parent, free_port
-from scripts.harness.waiting import wait_until
 from storage_model.process.standard_streams import EXIT_FLUSH_TIMEOUT_SECONDS, NonBlockingStream
+from target.harness.processes import ROOT, die_with_parent, free_port
+from target.harness.waiting import wait_until
 from tests.support.shims import PLAIN_TARGET, plain_array
 
 PIPE_BYTES = 4096

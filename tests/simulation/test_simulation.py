@@ -12,12 +12,12 @@ from random import Random
 import pytest
 
 import target.array.peer
-from scripts.harness.processes import ROOT
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
 from storage_model.volume import MediumFailure
 from target.array.array import Array
+from target.harness.processes import ROOT
 from target.runtime.background_tasks import BackgroundTasks
 from tests.simulation.arrays import REGIONS
 from tests.simulation.catching_seeds import candidate_seeds

@@ -211,7 +211,7 @@ def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
         "initiator_shim": {"target", "tests", "scripts"},
     }
     for imported in source.imports:
-        if source.path.startswith((*FIXTURES, "target/cli/")) and imported.top == "initiator_shim":
+        if source.path.startswith((*FIXTURES, "target/cli/", "target/harness/")) and imported.top == "initiator_shim":
             continue
         if imported.top in forbidden.get(source.package, ()):
             yield source.violation(

@@ -1,7 +1,7 @@
 """Helper that runs ``pairvol`` against an array."""
 
 from scripts.harness.managed_sites import run_module
-from scripts.harness.processes import Completed
+from target.harness.processes import Completed
 
 
 async def cli(port: int, *arguments: str) -> Completed:

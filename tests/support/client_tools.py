@@ -7,8 +7,8 @@ import re
 import signal
 import sys
 
-from scripts.harness import processes
-from scripts.harness.processes import ROOT
+from target.harness import processes
+from target.harness.processes import ROOT
 
 TOOL_SECONDS = 30.0
 SUITES = {  # number of tests in each suite

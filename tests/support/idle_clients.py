@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
 from urllib.parse import urlsplit
 
-from scripts.harness.waiting import wait_until
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
+from target.harness.waiting import wait_until
 
 
 @asynccontextmanager

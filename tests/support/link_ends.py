@@ -5,9 +5,9 @@ import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from scripts.harness.waiting import wait_until
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameType
+from target.harness.waiting import wait_until
 from target.replication.link.connection import LinkConnection
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport

@@ -7,10 +7,10 @@ from typing import Any
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from scripts.harness.managed_sites import run_module
-from scripts.harness.processes import Completed
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from target.harness.processes import Completed
 
 TIMEOUT_SECONDS = 60.0
 

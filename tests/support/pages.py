@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from textwrap import dedent
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 
 __all__ = ["ROOT", "Block", "Page", "masked", "page", "pages"]
 DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests")

@@ -9,9 +9,7 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_pair_status, send_pair_control
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import ROOT
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
-from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
@@ -19,6 +17,8 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut,
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.faults.proxy import CutMode
+from target.harness.processes import ROOT
+from target.harness.waiting import wait_until
 
 BLOCK = 512
 

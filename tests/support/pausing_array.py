@@ -5,8 +5,8 @@ import runpy
 import sys
 from pathlib import Path
 
-from scripts.harness.waiting import wait_until
 from storage_model.volume import Buffer, Volume
+from target.harness.waiting import wait_until
 from target.snapshots import write_back
 
 PAUSED = "the restore is paused"

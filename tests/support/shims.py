@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.arrays import Array, Shim
+from target.harness.arrays import Array, Shim
 
 RESERVE_6, RELEASE_6, RESERVE_10 = b"\x16" + bytes(5), b"\x17" + bytes(5), b"\x56" + bytes(9)
 TEST_UNIT_READY = bytes(6)

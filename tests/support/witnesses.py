@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, WitnessProcess
+from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, StoreUnreachable

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSites
-from scripts.harness.processes import ROOT, ChildProcess, run_to_end
-from scripts.harness.waiting import wait_until
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
+from target.harness.processes import ROOT, ChildProcess, run_to_end
+from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, StoreUnreachable

@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from scripts.harness.arrays import Array
-from scripts.harness.processes import ChildProcess
-from scripts.harness.waiting import wait_until
+from target.harness.arrays import Array
+from target.harness.processes import ChildProcess
+from target.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.system.linux.network import Namespace
 

@@ -361,7 +361,7 @@ def test_unexpected_top_level_entry_is_reported() -> None:
         ("tests/unit/test_a.py", "from tests.unit import test_b", False),
         ("tests/unit/test_a.py", "from scripts.failover_drill.sites import ArrayView", False),
         ("tests/unit/test_a.py", "from scripts import failover_drill", False),
-        ("tests/unit/test_a.py", "from scripts.harness.arrays import Array", True),
+        ("tests/unit/test_a.py", "from target.harness.arrays import Array", True),
         ("tests/unit/scripts/failover_drill/test_a.py", "from scripts.failover_drill import checks", True),
     ],
 )

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness import processes
-from scripts.harness.arrays import Array
-from scripts.harness.processes import run_to_end
-from scripts.harness.waiting import wait_until
+from target.harness import processes
+from target.harness.arrays import Array
+from target.harness.processes import run_to_end
+from target.harness.waiting import wait_until
 from tests.support.array_command import ANY
 from tests.support.fork_server import ForkServer
 

@@ -20,11 +20,11 @@ import construct
 import msgspec
 from msgspec import inspect
 
-from scripts.harness.processes import ROOT
 from storage_model.formats import Message, Stored, _Required, encode_json
 from storage_model.protocol.hello_frames import VERSIONS
 from target.ceph.record import FORMAT_VERSION
 from target.configuration.schema import Table
+from target.harness.processes import ROOT
 from target.replication.witness import key_file
 from target.state.metadata_store import get_state_format
 

@@ -18,8 +18,8 @@ from unittest.mock import patch
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from scripts.harness.processes import ROOT
 from storage_model.process.version import COMMIT, COMMIT_FILE, VERSION
+from target.harness.processes import ROOT
 from target.management.setup import commands, vault_settings, witness_service
 from target.management.setup.bundle import Bundle
 from target.management.setup.witness_access import resolve_token

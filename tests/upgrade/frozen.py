@@ -18,14 +18,14 @@ from pathlib import Path
 from typing import Self
 
 from initiator_shim.initiator.chap import ChapCredentials
-from scripts.harness.arrays import Program
 from scripts.harness.managed_sites import ManagedSite, run_module
-from scripts.harness.processes import ChildProcess, Completed, ProcessFailed
-from scripts.harness.waiting import wait_until
 from storage_model.formats import Stored
 from storage_model.health.report import Health, Kind, Level
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
+from target.harness.arrays import Program
+from target.harness.processes import ChildProcess, Completed, ProcessFailed
+from target.harness.waiting import wait_until
 from tests.matrix.hosts import GOOD, Host
 
 VERSIONS_DIRECTORY = Path(__file__).with_name("versions")

@@ -6,8 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from target.harness.waiting import wait_until
 from target.management.setup import commands
 from tests.support.backups import RARELY, using
 from tests.support.pair_of_arrays import write_cdb

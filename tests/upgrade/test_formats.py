@@ -2,10 +2,10 @@
 
 import pytest
 
-from scripts.harness.processes import ROOT
 from storage_model.formats import Message, Stored, Uint16
 from storage_model.management.catalog_version import CatalogVersion
 from target.configuration.config import parse_config
+from target.harness.processes import ROOT
 from target.management.setup.bundle import build_bundle
 from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
 from tests.upgrade.frozen import FrozenVersion

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
-from scripts.harness.processes import Completed, run_to_end
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.health.report import Finding, Health, Kind, Level
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import SCHEDULES_VERSION, VERSIONS
+from target.harness.processes import Completed, run_to_end
+from target.harness.waiting import wait_until
 from target.replication.witness.key_file import FILE_NAME, KeyFile
 
 pytestmark = pytest.mark.slow

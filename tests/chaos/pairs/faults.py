@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
 
-from scripts.harness.arrays import Program
 from storage_model.pair.timeouts import PEER_TIMEOUT_SECONDS
 from target.faults.proxy import CutMode, Direction
+from target.harness.arrays import Program
 from tests.chaos.pairs.stage import Site, Stage
 from tests.chaos.pairs.volumes import SITES
 

@@ -5,11 +5,11 @@ from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused, send_pair_control
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_sense import SenseKey
+from target.harness.waiting import wait_until
 from tests.chaos.pairs.cluster_hosts import Witness
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, Request

@@ -9,12 +9,12 @@ from typing import Self
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import report_pair_status
-from scripts.harness.arrays import Array, Portal, Shim
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import ChildProcess, ProcessFailed, free_port
 from scripts.harness.sites import STATUS_SECONDS, SiteArray, TwoSites
 from storage_model.protocol.pair_status import PairStatus
 from target.faults.proxy import CutMode
+from target.harness.arrays import Array, Portal, Shim
+from target.harness.processes import ChildProcess, ProcessFailed, free_port
 from tests.chaos.pairs.volumes import VOLUMES, PairedVolume
 from tests.simulation.arrays import IQN
 from tests.simulation.clients import Client

@@ -13,12 +13,12 @@ from pathlib import Path
 from random import Random
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.faults.proxy import CutMode
+from target.harness.waiting import wait_until
 from tests.chaos.stretched import pausable_array
 from tests.chaos.stretched.history import Operation, around, first_impossible
 from tests.chaos.stretched.hosts import BLOCKS, Host

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_task import TaskAttribute
+from target.harness.waiting import wait_until
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, make_bench
 from tests.conformance.scsi.persistent_reserve import (
     GOOD,

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from target.faults.proxy import LinkProxy
+from target.harness.waiting import wait_until
 from target.management.setup.token import VaultToken
 from tests.matrix.installation import run_tool
 from tests.support.backups import (

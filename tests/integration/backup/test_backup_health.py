@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import running
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.health.report import Health, Kind
+from target.harness.processes import running
+from target.harness.waiting import wait_until
 from target.management.context import FIRST_CONNECTION_SECONDS
 from tests.support.backups import (
     RARELY,

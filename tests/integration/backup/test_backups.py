@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import running
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from target.harness.processes import running
+from target.harness.waiting import wait_until
 from target.management.setup.token import VaultToken
 from tests.support.backups import (
     RARELY,

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.processes import running
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from target.harness.processes import running
+from target.harness.waiting import wait_until
 from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, Installation, running_installation, scribble
 
 pytestmark = pytest.mark.slow

@@ -16,8 +16,6 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from storage_model.process.version import VERSION
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, lun_to_bytes
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
@@ -25,6 +23,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.cli.commands.config import find_examples
 from target.cli.main import main
 from target.configuration.config import parse_config
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from tests.support.array_command import (
     ANY,
     assert_refusal,

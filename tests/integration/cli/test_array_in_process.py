@@ -9,8 +9,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairEpoch, PairRecord
@@ -22,6 +20,8 @@ from target.array import served_volume
 from target.array import volumes as volumes_module
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
 from target.volumes.file_system import PageCache

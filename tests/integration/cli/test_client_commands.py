@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import ROOT, free_port
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from target.harness.processes import ROOT, free_port
+from target.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import pair_of_arrays

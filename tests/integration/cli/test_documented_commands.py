@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ChildProcess, end_all, free_port
-from scripts.harness.waiting import wait_until
+from target.harness.processes import ChildProcess, end_all, free_port
+from target.harness.waiting import wait_until
 from tests.support.pages import ROOT, Block, Page, masked, page, pages
 
 COMMAND_SECONDS = 120.0

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
 from tests.support.link_certificates import Authority

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
+from target.harness.waiting import wait_until
 from tests.support.array_process import HOST, running_array
 from tests.support.array_reload import ARRAY, VOLUME, Served
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ROOT
 from storage_model.process.version import COMMIT_FILE, RELEASE
+from target.harness.processes import ROOT
 
 pytestmark = pytest.mark.slow
 

@@ -16,8 +16,8 @@ from pyscsi.pyscsi.scsi import SCSI
 
 from initiator_shim.pyscsi_commands import Reserve6
 from initiator_shim.pyscsi_device import ReservationConflict
-from scripts.harness.processes import ROOT, free_port
-from scripts.harness.waiting import wait_until
+from target.harness.processes import ROOT, free_port
+from target.harness.waiting import wait_until
 from target.management.web.metrics import render_metrics as metrics_of
 from target.management.web.status import build_status
 from target.testing import ArrayPair, Site

@@ -15,15 +15,15 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import send_pair_control
-from scripts.harness.arrays import Array
 from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import free_port, running
 from scripts.harness.sites import SiteArray, TwoSites
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.harness.arrays import Array
+from target.harness.processes import free_port, running
+from target.harness.waiting import wait_until
 from target.management.web.load_history import SAMPLE_SECONDS
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_cdb import PersistentReserveOut
 from target.faults import write_cache
+from target.harness.waiting import wait_until
 from target.testing import (
     ArrayFactory,
     IscsiArray,

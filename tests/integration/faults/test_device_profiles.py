@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSites
-from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Segment, encode_copy_request
 from storage_model.standards.scsi_pages import decode_designators, unmap_parameter_list, vpd_page
@@ -18,6 +17,7 @@ from target.configuration.device_profiles.identifiers import anonymize
 from target.configuration.device_profiles.profile import DeviceProfile
 from target.configuration.login import LoginConfig
 from target.configuration.reload import volume_changes
+from target.harness.processes import ROOT
 from target.scsi.unit.limits import BlockLimits
 from target.testing import ArrayFactory, Device
 

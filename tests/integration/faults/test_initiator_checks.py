@@ -10,12 +10,12 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_pages import vpd_page
 from target.checks.observer import ConnectionObserver
+from target.harness.waiting import wait_until
 from target.scsi.unit.limits import BlockLimits
 from target.testing import ArrayFactory, ArrayPair, IscsiArray, Reserve6, StretchedPair, UserError
 from tests.support.array_command import run

@@ -10,7 +10,6 @@ import socket
 import struct
 from pathlib import Path
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     RESERVED_TAG,
     DataOutPdu,
@@ -21,6 +20,7 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementRequestPdu,
     lun_to_bytes,
 )
+from target.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.raw_initiator import RawInitiator
 

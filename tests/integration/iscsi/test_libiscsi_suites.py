@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 
 SECONDS = 900.0
 """Timeout of one run, which takes two to three minutes on two idle cores."""

@@ -14,13 +14,13 @@ import pytest
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
-from scripts.harness.processes import ChildProcess
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.management.catalog import Removal
 from storage_model.management.catalog_version import CatalogVersion
 from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
+from target.harness.processes import ChildProcess
+from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import write_cdb
 
 pytestmark = pytest.mark.slow

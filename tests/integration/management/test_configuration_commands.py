@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.management_client import run_command
-from scripts.harness.arrays import Array
-from scripts.harness.processes import free_port
 from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
 from target.cli.main import main
+from target.harness.arrays import Array
+from target.harness.processes import free_port
 from target.state.drop_in_store import DropInStore
 from tests.support.management import local_cli, manage
 

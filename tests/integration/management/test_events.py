@@ -15,14 +15,14 @@ from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, send_pair_control
 from initiator_shim.pyscsi_commands import Reserve6
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import ROOT
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
+from target.harness.processes import ROOT
+from target.harness.waiting import wait_until
 from target.testing import ArrayPair
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
 

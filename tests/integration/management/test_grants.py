@@ -11,11 +11,11 @@ from initiator_shim.initiator.session_errors import LoginRefused, SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from target.harness.waiting import wait_until
 from tests.support.grants import can_read, list_grants
 
 pytestmark = pytest.mark.slow

@@ -13,14 +13,14 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_array
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import ROOT
 from scripts.harness.sites import SiteArray, TwoSites
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.management import JsonObject
 from target.cli.commands.host import MULTIPATH_CONF
+from target.harness.processes import ROOT
+from target.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
 from tests.support.management import connect_admin, local_cli, manage
 

@@ -13,8 +13,8 @@ import pytest
 
 from initiator_shim.initiator.session_errors import LoginRefused
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from target.harness.waiting import wait_until
 from target.management.context import FIRST_CONNECTION_SECONDS
 from target.management.setup import commands, exchange
 from target.management.setup.exchange import MAX_CLIENTS, PREAMBLE, send_request

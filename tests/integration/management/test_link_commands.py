@@ -12,12 +12,12 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import free_port
 from scripts.harness.sites import SERIALS
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from target.replication.link.tls import generate_certificate
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import Completed
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.cli.client import call_array
 from target.cli.main import main
+from target.harness.processes import Completed
+from target.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays

@@ -8,10 +8,10 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
-from scripts.harness.arrays import Array
 from scripts.harness.managed_sites import ManagedSites, run_module
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from target.cli.connection import AnonymousSession
+from target.harness.arrays import Array
 
 SET_FAULTS = PairControlOut(PairOut.SET_FAULTS)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.processes import free_port
+from target.harness.processes import free_port
 
 
 @pytest.fixture

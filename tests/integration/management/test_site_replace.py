@@ -22,7 +22,6 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from storage_model.pair.protection import Protection
@@ -30,6 +29,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_persistent_reservation import decode_full_status
 from target.configuration.witness import parse_witness
+from target.harness.waiting import wait_until
 from target.management.setup import commands
 from target.management.setup.token import JoinToken
 from target.replication.witness.etcd import Etcd

@@ -12,12 +12,12 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.processes import ROOT
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.management import ManagementRequest
+from target.harness.processes import ROOT
+from target.harness.waiting import wait_until
 from tests.support import pausing_array
 from tests.support.pair_of_arrays import BLOCK, write_cdb
 

@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.formats import to_json_value
 from storage_model.health.report import Level
@@ -26,6 +25,7 @@ from target.array.snapshots.operations import create_snapshot, delete_snapshot, 
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
 from target.embedded.sites import ArrayPair, Site, StretchedPair
+from target.harness.waiting import wait_until
 from target.management.restore import _find_peer_effects
 from target.management.snapshots import list_abort_losses
 from target.management.volume.replace import check_source

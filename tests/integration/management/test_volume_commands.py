@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.management import JsonObject
+from target.harness.waiting import wait_until
 from target.state.drop_in_store import DropInStore
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected

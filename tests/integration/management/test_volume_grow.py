@@ -15,13 +15,13 @@ import pytest
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairState
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from target.harness.waiting import wait_until
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected

@@ -10,9 +10,9 @@ from typing import TypeAlias
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from scripts.harness.processes import running
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
+from target.harness.processes import running
+from target.harness.waiting import wait_until
 from tests.support.backups import SECONDS, read_all
 
 MIB = 1 << 20

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.protocol.management import JsonObject
 from target.configuration.volumes import MAX_NAME_LENGTH
+from target.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 

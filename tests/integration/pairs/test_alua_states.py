@@ -2,7 +2,6 @@
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_target_port_groups import (
@@ -10,6 +9,7 @@ from storage_model.standards.scsi_target_port_groups import (
     decode_target_port_groups,
     set_target_port_groups,
 )
+from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
 
 REPORT = bytes.fromhex("a30a00000000000010000000")

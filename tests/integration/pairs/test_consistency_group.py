@@ -12,12 +12,12 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused
 from initiator_shim.pair_control.takeover import TakeoverResult
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.faults.proxy import CutMode
+from target.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 

@@ -8,7 +8,6 @@ import aiomqtt
 import pytest
 
 from scripts.harness.broker import start_broker
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import ScsiStatus
@@ -16,6 +15,7 @@ from storage_model.volume import Buffer
 from target.array import served_volume
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
+from target.harness.waiting import wait_until
 from target.scsi.unit.task import ScsiTask
 from target.volumes.file_volume import FileVolume
 from tests.support.array_reload import reload_array, started_array

@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import free_port
 from scripts.harness.sites import SERIALS
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import ArrayUnderTest

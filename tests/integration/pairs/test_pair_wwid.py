@@ -8,9 +8,9 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
+from target.harness.waiting import wait_until
 from tests.support.array_process import identity
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of, write_cdb
 

@@ -10,11 +10,11 @@ import pytest
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
+from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of, write_cdb
 
 ISID = bytes.fromhex("00023d0000aa")

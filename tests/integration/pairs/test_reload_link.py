@@ -6,9 +6,9 @@ from pathlib import Path
 
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SERIALS
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
+from target.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 from tests.support.pair_reload import reload

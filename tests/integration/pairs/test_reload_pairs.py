@@ -8,9 +8,9 @@ import pytest
 
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
+from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 

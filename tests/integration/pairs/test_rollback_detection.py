@@ -10,10 +10,10 @@ import pytest
 
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from target.harness.waiting import wait_until
 from tests.support.management import manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 

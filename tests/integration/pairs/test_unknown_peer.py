@@ -12,9 +12,7 @@ import crc32c
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import free_port
 from scripts.harness.sites import SERIALS
-from scripts.harness.waiting import wait_until
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello
@@ -24,6 +22,8 @@ from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.configuration.config import parse_config
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from target.state.metadata_store import MetadataStore
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 
 TRANSCRIPTS = Path(__file__).with_name("transcripts")
 REWRITE = os.environ.get("PAIRVOL_REWRITE") == "1"

@@ -12,8 +12,8 @@ import pytest
 
 from initiator_shim.initiator.transport import discover
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_task import TaskFunction
+from target.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.client_tools import run
 from tests.support.pair_of_arrays import pair_of_arrays

@@ -18,9 +18,9 @@ import pytest
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
-from scripts.harness.arrays import Array
-from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_task import ScsiStatus
+from target.harness.arrays import Array
+from target.harness.waiting import wait_until
 from tests.support.management import manage
 
 HOST, BACKUP = "iqn.2026-11.org.example:host", "iqn.2026-11.org.example:backup"

@@ -11,7 +11,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -21,6 +20,7 @@ from target.array.array import Array
 from target.array.backends import is_stalled
 from target.array.snapshots.operations import create_snapshot
 from target.cli.check import check_start
+from target.harness.waiting import wait_until
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory

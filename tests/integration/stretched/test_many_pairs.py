@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec, section
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
+from target.harness.waiting import wait_until
 from target.replication.witness.registers import Endpoint
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected

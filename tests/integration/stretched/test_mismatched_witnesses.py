@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
+from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 
 

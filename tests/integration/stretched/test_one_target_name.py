@@ -9,11 +9,11 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, discover
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from storage_model.standards.scsi_persistent_reservation import decode_full_status
 from storage_model.standards.scsi_target_port_groups import AccessState, decode_target_port_groups
 from storage_model.standards.scsi_task import ScsiStatus
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import write_cdb
 from tests.support.pair_reservations import PREEMPT, REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 

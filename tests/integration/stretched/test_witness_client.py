@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
 from target.faults.proxy import CutMode, LinkProxy
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from target.replication.link.tls import read_certificates
 from target.replication.witness import cluster, member
 from target.replication.witness.etcd import Etcd

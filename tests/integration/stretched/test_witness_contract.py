@@ -13,10 +13,10 @@ from typing import Any
 import aiohttp
 import pytest
 
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, SecureWitnessProcess, WitnessProcess
 from storage_model.options.secret import Secret
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from target.replication.witness import member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials

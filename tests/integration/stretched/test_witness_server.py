@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.processes import ChildProcess
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import SecureWitnessProcess
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
+from target.harness.processes import ChildProcess
+from target.harness.waiting import wait_until
 from target.replication.witness import key_file, member, server
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.key_file import KeyFile

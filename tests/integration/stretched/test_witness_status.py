@@ -10,14 +10,14 @@ import pytest
 
 from initiator_shim.pair_control.takeover import TakeoverResult
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from scripts.harness.witness import EtcdProcess, WitnessProcess
 from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig
 from target.faults.proxy import CutMode
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from target.replication.witness.registers import Endpoint, NoWitness
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays

@@ -18,9 +18,9 @@ from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
 from scripts.benchmark.servers import Result, Servers
-from scripts.harness.arrays import Array
-from scripts.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed, running
-from scripts.harness.waiting import wait_until
+from target.harness.arrays import Array
+from target.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed, running
+from target.harness.waiting import wait_until
 
 SHORT = "--rounds=1", "--seconds=0.1"
 ROW = Row(Run(Volume.UNREPLICATED, Load()), Run(Volume.TGT, Load()), goal=1)

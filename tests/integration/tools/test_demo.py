@@ -14,8 +14,8 @@ import aiohttp
 import pytest
 
 from scripts.failover_drill.scenario import Failure
-from scripts.harness.processes import ROOT
-from scripts.harness.waiting import wait_until
+from target.harness.processes import ROOT
+from target.harness.waiting import wait_until
 from tests.support.array_command import run
 
 DEADLINE = 180.0

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from target.array.reload import Reloader
+from target.harness.waiting import wait_until
 from target.volumes import store_access
 from target.volumes.store_access import StoreUnresponsive, access_store
 from tests.support.array_reload import reload_array, started_array

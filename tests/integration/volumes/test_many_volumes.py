@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 from tests.support.array_process import ArrayProcess
 
 VOLUMES = 300

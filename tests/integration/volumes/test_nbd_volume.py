@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ChildProcess
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted
+from target.harness.processes import ChildProcess
+from target.harness.waiting import wait_until
 from target.replication.data_path.holes import find_holes
 from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
 from tests.support.array_process import running_array

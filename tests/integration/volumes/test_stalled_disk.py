@@ -14,9 +14,9 @@ from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
+from target.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays, write_cdb

@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import asynccontextmanager
 from typing import Self
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import FrameType
+from target.harness.waiting import wait_until
 from target.replication.replica.replica import Replica
 from tests.support.two_sites.array import Array, Site, sleep
 from tests.support.two_sites.link import Wire

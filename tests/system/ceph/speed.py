@@ -15,8 +15,8 @@ from pathlib import Path
 from statistics import median
 
 from scripts.benchmark.programs import tgt
-from scripts.harness.arrays import Array
-from scripts.harness.processes import running
+from target.harness.arrays import Array
+from target.harness.processes import running
 
 IMAGE = "rbd/speed"
 ROUNDS = 5

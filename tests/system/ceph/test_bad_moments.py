@@ -10,12 +10,12 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from target.ceph import membership
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import RbdImage
 from target.ceph.record import GatewayHeartbeat, Member
+from target.harness.waiting import wait_until
 from tests.support.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
 from tests.system.ceph.gateways import REGISTER, RESERVE_6, Gateways, X, Y
 

@@ -13,8 +13,6 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from scripts.libiscsi_suite.kinds import Kind
 from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
 from storage_model.errors import UserError
@@ -26,6 +24,8 @@ from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import ImageName, RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import Member
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from target.volumes.network_volume import DoneCallback
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.ceph import rbd_snapshots
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.record import Member
+from target.harness.waiting import wait_until
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
 from tests.support.cli import cli

@@ -6,8 +6,8 @@ import signal
 from contextlib import ExitStack
 from functools import cached_property
 
-from scripts.harness.arrays import Array
-from scripts.harness.waiting import wait_until
+from target.harness.arrays import Array
+from target.harness.waiting import wait_until
 from tests.system.ceph.small_ceph import OSDS, small_ceph
 from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, portal, target
 

@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.harness.arrays import Array, Portal
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import READY_SECONDS, ChildProcess, end_all
 from scripts.harness.sites import SiteArray
-from scripts.harness.waiting import wait_until
+from target.harness.arrays import Array, Portal
+from target.harness.processes import READY_SECONDS, ChildProcess, end_all
+from target.harness.waiting import wait_until
 from tests.system.linux.network import Namespace, guest_address, tap
 
 PAIR = "data0"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
+from target.harness.waiting import wait_until
 from target.testing import IscsiArray, start_array
 from tests.support.client_tools import run_tool
 from tests.system.linux.guest import Guest

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.arrays import Array
+from target.harness.arrays import Array
 from tests.system.linux.guest import Guest
 from tests.system.linux.linux_array import PORTAL, TARGET
 from tests.system.linux.network import Network, guest_address

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.harness.processes import ROOT, ChildProcess, ProcessFailed
-from scripts.harness.waiting import wait_until
+from target.harness.processes import ROOT, ChildProcess, ProcessFailed
+from target.harness.waiting import wait_until
 from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.network import Namespace, guest_address, one_processor, tap
 

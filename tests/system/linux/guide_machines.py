@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from scripts.harness.arrays import Array
-from scripts.harness.processes import ROOT, ChildProcess
-from scripts.harness.waiting import wait_until
+from target.harness.arrays import Array
+from target.harness.processes import ROOT, ChildProcess
+from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
 from tests.support.pages import masked, page
 from tests.system.clusters.records import Acknowledged, parse

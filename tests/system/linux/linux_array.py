@@ -6,9 +6,9 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from scripts.harness.arrays import Array
 from scripts.harness.configuration import section
-from scripts.harness.waiting import wait_until
+from target.harness.arrays import Array
+from target.harness.waiting import wait_until
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 TARGET = "iqn.2026-11.org.pairvol:linux"

@@ -6,11 +6,11 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.harness.arrays import Portal
 from scripts.harness.configuration import PairSpec
-from scripts.harness.processes import READY_SECONDS
 from scripts.harness.sites import SiteArray
-from scripts.harness.waiting import wait_until
+from target.harness.arrays import Portal
+from target.harness.processes import READY_SECONDS
+from target.harness.waiting import wait_until
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 PAIR, DATA_PAIR = "quorum0", "data0"

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.waiting import wait_until
+from target.harness.waiting import wait_until
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
 from tests.system.linux.guide_machines import ArrayMachine, HostMachine, make_setup_script, start_witness

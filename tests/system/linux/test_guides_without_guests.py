@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
+from target.harness.waiting import wait_until
 from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, list_commands, start_witness
 from tests.system.linux.network import Network
 

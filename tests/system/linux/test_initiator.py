@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.arrays import Array
+from target.harness.arrays import Array
 from tests.system.linux.guest import Guest, StepFailed
 from tests.system.linux.linux_array import BLOCKS_4096, DATA, GROWING, PORTAL, SECOND_PORTAL, TARGET, UNITS, LinuxArray
 from tests.system.linux.logins import CHAP, DATA_DIGEST, HEADER, LOGINS, MUTUAL

@@ -14,8 +14,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
 
-from scripts.harness.processes import ROOT, ChildProcess
-from scripts.harness.waiting import wait_until
+from target.harness.processes import ROOT, ChildProcess
+from target.harness.waiting import wait_until
 
 TIMEOUT_SECONDS = 120
 INSTALL_TIMEOUT_SECONDS = 600

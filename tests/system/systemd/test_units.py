@@ -16,10 +16,10 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.processes import free_port
-from scripts.harness.waiting import wait_until
 from storage_model.options.secret import Secret
 from target.cli.systemd import UNITS
+from target.harness.processes import free_port
+from target.harness.waiting import wait_until
 from tests.support.loop_device import AttachLoop
 from tests.support.pages import page
 from tests.support.pair_of_arrays import write_cdb

@@ -11,7 +11,6 @@ from unittest.mock import Mock, patch
 import pytest
 from msgspec import msgpack
 
-from scripts.harness.processes import free_port
 from storage_model.backup.protocol import (
     BATCH_REGIONS,
     COMMIT,
@@ -26,6 +25,7 @@ from storage_model.options.address import Address
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from target.faults.proxy import LinkProxy
+from target.harness.processes import free_port
 from target.management.backup import transport
 from target.management.backup.transport import PROTOCOL_VERSION, VaultClient, VaultServer
 from target.management.setup.exchange import client_context, server_context

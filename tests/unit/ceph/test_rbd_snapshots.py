@@ -8,7 +8,6 @@ from typing import cast
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport, SnapshotKind, SnapshotState
 from storage_model.volume import InStandby, InTransition, SpaceExhausted
@@ -16,6 +15,7 @@ from target.ceph import rbd_snapshots
 from target.ceph.rbd_image import ImageName, ImageUnusable, RbdImage
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.rbd_volume import RbdVolume
+from target.harness.waiting import wait_until
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
 from target.volumes.memory_volume import MemoryVolume

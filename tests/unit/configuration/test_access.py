@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
@@ -19,6 +18,7 @@ from target.configuration.config import parse_config, parse_document
 from target.configuration.credentials import load_access_rules
 from target.configuration.options import parse_access_option
 from target.configuration.schema import Origin
+from target.harness.processes import ROOT
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 from target.scsi.unit.lun_mask import LunMask, Role

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.sizes import parse_size
@@ -20,6 +19,7 @@ from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.schema import parse_address
 from target.configuration.volumes import VolumeConfig, list_add_options
+from target.harness.processes import ROOT
 
 GOOD = """
 [array]

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from target.configuration.config import config_document, parse_config, parse_document
 from target.configuration.drop_ins import label_drop_in_keys, merge_drop_ins
+from target.harness.processes import ROOT
 
 BASE = tomllib.loads("""
 [array]

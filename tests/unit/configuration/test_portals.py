@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.standards.scsi_target_port_groups import AccessState
 from target.cli.commands.serve import load_configuration
 from target.configuration.config import parse_config
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
+from target.harness.processes import ROOT
 
 HEAD = '[array]\nportals = ["127.0.0.1:3260"]\n[[volumes]]\nname = "v"\nsize = "1MiB"\n'
 GOOD = (

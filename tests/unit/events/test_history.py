@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.management.events import MAX_TEXT_LENGTH, Event
 from target.events import history
 from target.events.history import (
@@ -23,6 +22,7 @@ from target.events.history import (
     EventLog,
     select_events,
 )
+from target.harness.waiting import wait_until
 
 log = logging.getLogger("pairvol.pair")
 _numbers = count()

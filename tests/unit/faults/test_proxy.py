@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from target.faults.proxy import CutMode, Direction, LinkProxy
+from target.harness.waiting import wait_until
 
 SOON = 5.0
 A_WHILE = 0.2

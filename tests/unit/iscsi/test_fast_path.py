@@ -12,7 +12,6 @@ import pytest
 
 import target.iscsi.portal as portal_module
 import target.iscsi.transport as serving_module
-from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     Opcode,
@@ -23,6 +22,7 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import TaskAttribute, TaskFunction
 from storage_model.volume import Buffer, Writes
+from target.harness.waiting import wait_until
 from target.iscsi.connection import Connection
 from target.iscsi.transport import PortalConnection
 from target.scsi.device_server import DeviceServer

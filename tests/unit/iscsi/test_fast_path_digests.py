@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import DataInPdu, RejectPdu, RejectReason, ScsiResponsePdu
+from target.harness.waiting import wait_until
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.scsi.device_server import DeviceServer
 from target.volumes.file_volume import FileVolume

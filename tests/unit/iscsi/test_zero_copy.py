@@ -10,12 +10,12 @@ from typing import cast
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.standards.iscsi_pdu import DataInPdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import Buffer, FileRange
+from target.harness.waiting import wait_until
 from target.iscsi.outstanding_commands import MIN_ZERO_COPY_BYTES
 from target.iscsi.portal import IscsiPortal
 from target.runtime.sendable import Sendable

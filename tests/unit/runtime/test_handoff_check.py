@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.site_names import SiteNames
 from storage_model.standards.iscsi_pdu import DataInPdu
+from target.harness.waiting import wait_until
 from target.replication.replica.disk_health import DiskStalled, DiskWatchdog
 from target.runtime import handoff_check, lean_loop, loop_handoff
 from target.runtime.event_loop import new_event_loop

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.waiting import wait_until
+from target.harness.waiting import wait_until
 from target.runtime.loop_handoff import HANDOFF_AFTER_SECONDS, HandoffLoop
 from tests.support.handoff_loop import Disk, call_blocking, run
 

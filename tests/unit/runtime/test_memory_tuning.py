@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
+from target.harness.waiting import wait_until
 from target.runtime import memory_tuning
 from target.runtime.memory_tuning import MallocTrimmer
 

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from scripts.harness.waiting import wait_until
+from target.harness.waiting import wait_until
 from target.runtime import worker_threads
 from target.runtime.worker_threads import THREADS_PER_DISK, WorkerThreads
 

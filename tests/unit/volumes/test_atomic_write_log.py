@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from scripts.harness.processes import ROOT
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, MediumFailure, SpaceExhausted
+from target.harness.processes import ROOT
 from target.volumes.atomic_write_log import log_path
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.volume import MediumFailure, NotStarted
+from target.harness.waiting import wait_until
 from target.runtime.loop_handoff import HandoffLoop
 from target.volumes import file_system, file_volume, uncached_reads
 from target.volumes.file_volume import FileVolume

@@ -14,7 +14,6 @@ from initiator_shim.arbitration import Decision
 from initiator_shim.relay.connection import RelayedConnection
 from initiator_shim.relay.relay import ArbitrationNeeded, Event, LoginStarted
 from initiator_shim.relay.splice import SplicePipe
-from scripts.harness.waiting import wait_until
 from storage_model.options.address import Address
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
@@ -27,6 +26,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.iscsi_stream import EncodablePdu
 from storage_model.volume import Buffer
+from target.harness.waiting import wait_until
 from tests.support.relay_bench import HOST_NAME, RESERVE_6, TARGET, login_request, login_response, wire
 
 LOGIN_SUCCESS = login_response({"TargetPortalGroupTag": "1"})

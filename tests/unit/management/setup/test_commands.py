@@ -10,11 +10,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from scripts.harness.processes import ROOT, free_port
 from target.cli.commands.serve import load_configuration
 from target.cli.main import main
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
+from target.harness.processes import ROOT, free_port
 from target.management.setup import witness_access
 from target.management.setup.site_directory import SiteDirectory
 from target.management.setup.token import JoinToken

@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
 from storage_model.protocol.forward_frames import ForwardedCommand
 from storage_model.standards.scsi_cdb import MaintenanceIn, MaintenanceOut, OperationCode, ServiceActionIn16
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
+from target.harness.waiting import wait_until
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.command_row import CommandRow

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
+from target.harness.waiting import wait_until
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome

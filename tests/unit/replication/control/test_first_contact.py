@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairVerb, Refusal
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
 from storage_model.site_names import SiteNames
+from target.harness.waiting import wait_until
 from target.replication.control.first_contact import FirstContact, Hold
 from target.replication.witness.registers import NoWitness
 from tests.support.two_sites.array import sleep

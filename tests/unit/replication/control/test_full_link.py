@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from target.harness.waiting import wait_until
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.plain_write import submit_write

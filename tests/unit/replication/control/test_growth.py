@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.standards.scsi_sense import AscAscq
+from target.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block
 from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.link import answers_proposal, is_type

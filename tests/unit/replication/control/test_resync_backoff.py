@@ -4,10 +4,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.pair.timeouts import RESYNC_STABLE_SECONDS
 from storage_model.protocol.link_frames import FrameType
+from target.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import Pair
 

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 from initiator_shim.pair_control.takeover import TakeoverMethod, plan_takeover
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
+from target.harness.waiting import wait_until
 from tests.support.two_sites.hosts import read, write_with_retry
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Stretched, refusal, stretched_pair

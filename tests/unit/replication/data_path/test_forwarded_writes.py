@@ -5,13 +5,13 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.states import PairState
 from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import InTransition, MediumFailure, NotStarted, SpaceExhausted
+from target.harness.waiting import wait_until
 from target.runtime.completion import Completion
 from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.task import ScsiTask

@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
+from target.harness.waiting import wait_until
 from target.replication.control import auto_resync
 from tests.support.health import health_text
 from tests.support.two_sites.array import Site

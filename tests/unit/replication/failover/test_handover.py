@@ -5,12 +5,12 @@ from functools import partial
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
+from target.harness.waiting import wait_until
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import Stretched, refusal, stretched_pair

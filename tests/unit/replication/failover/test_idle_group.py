@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.timeouts import RESYNC_MIN_BACKOFF_SECONDS
+from target.harness.waiting import wait_until
 from target.replication.failover.monitor import enable_failover
 from tests.support.two_sites import array
 from tests.support.two_sites.pairs import stretched_pair

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState
+from target.harness.waiting import wait_until
 from target.replication.failover.tiebreak import PartitionClaims
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import Stretched

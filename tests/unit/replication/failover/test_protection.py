@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, PairVerb
+from target.harness.waiting import wait_until
 from target.replication.failover import arbiter_selection
 from target.replication.failover.arbiter_selection import ArbiterSelection
 from target.replication.failover.monitor import assess_protection

@@ -7,7 +7,6 @@ from itertools import pairwise
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import HEARTBEAT_INTERVAL_SECONDS, SLOW_STATE_SAVE_TICKS, STATE_SAVE_TIMEOUT_TICKS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
@@ -15,6 +14,7 @@ from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
+from target.harness.waiting import wait_until
 from target.replication.failover.self_fencing import SelfFencing
 from target.runtime.state_watchdog import StateWatchdog
 from tests.support.health import health_text, suggested_commands

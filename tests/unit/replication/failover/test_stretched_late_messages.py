@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
+from target.harness.waiting import wait_until
 from tests.support.two_sites.array import block
 from tests.support.two_sites.hosts import execute, read, reserve, write
 from tests.support.two_sites.pairs import Stretched, stretched_pair

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import DirectVolume, MediumFailure, VolumeError
+from target.harness.waiting import wait_until
 from target.replication.failover import monitor
 from target.replication.failover.monitor import fence_unless_clean
 from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
+from target.harness.waiting import wait_until
 from tests.support.two_sites.array import Site, block
 from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.pairs import Stretched, stretched_pair

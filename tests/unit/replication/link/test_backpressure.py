@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.protocol.link_frames import Frame, FrameType
+from target.harness.waiting import wait_until
 from target.replication.link import connection
 from target.replication.link.connection import MAX_INFLIGHT_READS, AnswerBacklog
 from target.replication.link.interface import LinkDown

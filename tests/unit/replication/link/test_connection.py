@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, Frame, FrameStream, FrameType
 from storage_model.volume import Buffer
+from target.harness.waiting import wait_until
 from target.replication.link import connection, transport
 from target.replication.link.connection import LinkConnection
 from target.replication.link.interface import LinkDown

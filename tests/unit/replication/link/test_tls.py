@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameType
+from target.harness.waiting import wait_until
 from target.replication.link import connection, protocol, transport
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.timeouts import (
     PEER_REQUEST_STALL_SECONDS,
     PEER_TIMEOUT_SECONDS,
@@ -19,6 +18,7 @@ from storage_model.pair.timeouts import (
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import HEADER_LENGTH, Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
+from target.harness.waiting import wait_until
 from target.replication.link import protocol
 from target.replication.link.interface import LinkDown
 from target.replication.link.protocol import LinkFailed, LinkOpened, LinkProtocol

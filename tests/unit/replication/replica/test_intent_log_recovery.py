@@ -6,10 +6,10 @@ from unittest.mock import patch
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState, PairVerb, Side
+from target.harness.waiting import wait_until
 from target.replication.replica import dirty_regions
 from target.replication.resync.resync import Resync
 from tests.support.two_sites.array import BLOCK, REGIONS, Site

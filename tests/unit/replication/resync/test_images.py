@@ -12,7 +12,6 @@ import pytest
 from initiator_shim.pair_control.display import PairUnit
 from initiator_shim.pair_control.exit_codes import EX_VOLCUR, OK
 from initiator_shim.pair_control.operations import Reporter
-from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRecord, commit_epoch
 from storage_model.pair.replacement import with_empty_peer
@@ -25,6 +24,7 @@ from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
 from target.cli import pair_steps
+from target.harness.waiting import wait_until
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyControl
 from target.replication.resync.copy_task import CopyTask

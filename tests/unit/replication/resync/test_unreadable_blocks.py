@@ -5,12 +5,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import MAX_EXTENTS
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.volume import MediumFailure, NotReady
+from target.harness.waiting import wait_until
 from target.replication.replica.unreadable import SKIP_BYTES
 from tests.support.health import health_text
 from tests.support.two_sites.array import BLOCK, REGIONS, Site

@@ -11,8 +11,8 @@ from scripts.failover_drill.checks import Check, Race, RaceSeries
 from scripts.failover_drill.node_protocol import Event, NodeSettings, decode_line, encode_line
 from scripts.failover_drill.report import DESCRIPTIONS, OutputClosed, Timeline, TimelineEntry, node_entries
 from scripts.failover_drill.scenario import FIGURE_7, QUORUM, Site
-from scripts.harness.arrays import Portal
-from scripts.harness.processes import ProcessFailed
+from target.harness.arrays import Portal
+from target.harness.processes import ProcessFailed
 
 NOBODY_KNOWS = {Site.A: None, Site.B: None}
 

@@ -18,10 +18,10 @@ from scripts.failover_drill.scenario import (
     shown_state,
     site_of_initiator,
 )
-from scripts.harness.processes import ROOT
 from storage_model.pair.states import PairRole, PairState
 from target.configuration.config import ArrayConfig, parse_config
 from target.configuration.portals import all_portal_groups
+from target.harness.processes import ROOT
 
 EXAMPLES = ROOT / "scripts" / "examples"
 

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.waiting import wait_until
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import decode_sense
+from target.harness.waiting import wait_until
 from target.scsi.unit import background_operation
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation

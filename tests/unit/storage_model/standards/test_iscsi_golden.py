@@ -2,7 +2,6 @@
 
 import pytest
 
-from scripts.harness.processes import ROOT
 from storage_model.standards.iscsi_pdu import (
     DataInPdu,
     DataOutPdu,
@@ -18,6 +17,7 @@ from storage_model.standards.iscsi_pdu import (
     lun_to_bytes,
 )
 from storage_model.standards.iscsi_stream import PduStream, encode_pdu
+from target.harness.processes import ROOT
 
 GOLDEN = ROOT / "tests" / "golden" / "iscsi_pdus.txt"
 

@@ -1,4 +1,4 @@
-"""Polling with a deadline, for conditions that cannot be awaited, such as another process's state or log."""
+"""Polling with a deadline, for conditions that cannot be awaited, such as another process's state or log. [IO]"""
 
 import asyncio
 from collections.abc import Awaitable, Callable

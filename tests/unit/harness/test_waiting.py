@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from scripts.harness.waiting import WaitTimeout, wait_until
+from target.harness.waiting import WaitTimeout, wait_until
 
 
 async def test_returns_the_first_truthy_value() -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ChildProcess, ProcessFailed, end_all
-from scripts.harness.waiting import wait_until
+from target.harness.processes import ChildProcess, ProcessFailed, end_all
+from target.harness.waiting import wait_until
 
 READY = "print('first', flush=True); print('ready', flush=True); import time; time.sleep(600)"
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); " + READY
@@ -93,7 +93,7 @@ async def test_write_to_a_dead_child_raises(tmp_path: Path) -> None:
 async def test_children_die_when_their_parent_is_killed(tmp_path: Path) -> None:
     conductor = f"""
 import asyncio, pathlib, sys
-from scripts.harness.processes import ChildProcess
+from target.harness.processes import ChildProcess
 async def main():
     child = await ChildProcess.start("grandchild", [sys.executable, "-c", {READY!r}], pathlib.Path({str(tmp_path)!r}))
     await child.until_ready(20.0)

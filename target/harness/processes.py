@@ -1,9 +1,8 @@
-"""Child processes that log to a file and never outlive their parent, and free ports for them."""
+"""Child processes that log to a file and never outlive their parent, and free ports for them. [IO]"""
 
 import asyncio
 import contextlib
 import ctypes
-import json
 import os
 import secrets
 import signal
@@ -13,10 +12,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from scripts.harness.waiting import WaitTimeout, wait_until
 from storage_model.errors import PairvolError
+from storage_model.formats import decode_json
+from target.harness.waiting import WaitTimeout, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
+"""The directory of pairvol's packages: a checkout, or site-packages. Children run here, and so import the same code."""
 READY_SECONDS = 60.0
 """Limit for the startup of a server on a busy machine."""
 _PR_SET_PDEATHSIG = 1
@@ -65,11 +66,11 @@ class Completed(NamedTuple):
         """Return the parsed output. Raises ProcessFailed unless the exit status is 0."""
         if self.status:
             raise ProcessFailed(f"exit status {self.status}: {self.error}{self.output}")
-        return json.loads(self.output)
+        return decode_json(object, self.output)
 
 
 async def run_to_end(command: Sequence[str], timeout: float) -> Completed:
-    """Run ``command`` in this checkout. It is killed if the caller is cancelled, or with TimeoutError."""
+    """Run ``command`` in ROOT. It is killed if the caller is cancelled, or with TimeoutError."""
     process = await spawn(
         *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, preexec_fn=die_with_parent
     )

@@ -1,4 +1,4 @@
-"""An array or a shim as a child process that can be killed and restarted."""
+"""An array or a shim as a child process that can be killed and restarted. [IO]"""
 
 import signal
 import sys
@@ -9,7 +9,7 @@ from typing import Self
 from urllib.parse import urlsplit
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
-from scripts.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed
+from target.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed
 
 _STOP_SECONDS = 8.0
 """Time between SIGTERM and SIGKILL. An array first requests its initiators to log out."""
