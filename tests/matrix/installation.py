@@ -191,7 +191,7 @@ class Installation:
             self._configuration.write_text(f"[array]\n[[volumes]]\n{settings}\n")
             await self.must(berlin, "config reload")
         else:
-            options = self.kind.options if is_db_paired else "--quorum" * ("--quorum" in self.kind.options)
+            options = self.kind.options if is_db_paired else "--local --quorum" * ("--quorum" in self.kind.options)
             await self.must(berlin, f"volume add db {VOLUME_BYTES} --lun 0 --file {file} {options}")
         await self.must(berlin, f"volume add other {VOLUME_BYTES} --lun 1 --active-active")
         await self.must(berlin, f"host add {self.backup_host.iqn} --no-chap")

@@ -45,12 +45,14 @@ _SIZE_ADVICE = dict.fromkeys(("--size", SURPLUS_WORD), "one name, and then the s
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
 an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
+--quorum needs two sites, and implies --active-passive unless you give another mode.
 
 A volume in memory, or one that is encrypted, write-protected or removable, or has INQUIRY strings, is always local.
 So is one with --emulate or --max-transfer.
 
 examples:
   pairvol volume add db 100G --active-active --group shop
+  pairvol volume add quorum 16M --quorum --group cluster
   pairvol volume add vm --from vm.qcow2
   pairvol volume add old --file /dev/vg0/old"""
 
@@ -84,9 +86,8 @@ def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: s
         (Mode.LOCAL, "at this site only"),
     ):
         modes.add_argument(mode.option, dest="mode", action="store_const", const=mode, help=text)
-    parser.add_argument(
-        "--fence", choices=("never", "data", "status"), help="fence level of an --active-passive volume"
-    )
+    text = "fence level of an --active-passive volume (default: data for a quorum disk and its group, otherwise never)"
+    parser.add_argument("--fence", choices=("never", "data", "status"), help=text)
     parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
 
 
@@ -132,6 +133,8 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
     if args.emulate and args.emulate not in SHIPPED:
         given["emulate"] = os.path.abspath(args.emulate)
+    if args.quorum:
+        given.setdefault("mode", Mode.REPLICATED)
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
     options = {key.name: given[key.name] for key in list_add_options().values() if key.name in given}
     return VolumeAddRequest(**fields, options=options)
@@ -143,6 +146,8 @@ def _get_exit_status(result: VolumeResult) -> int:
 
 def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     kind = "at this site only" if result.mode is Mode.LOCAL else f"{result.mode}, group {result.group}"
+    if result.mode is Mode.REPLICATED:
+        kind += f", fence level {result.fence}"
     rows = [("LUN", result.lun), ("WWID", result.wwid)]
     rows += [(site.site, url) for site in result.sites for url in site.urls]
     width = max(len(label) for label, _ in rows)

@@ -22,6 +22,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
+from target.configuration.config import ArrayConfig
 from target.configuration.device_profiles.files import SHIPPED, attach_device_profile
 from target.configuration.lun_history import first_free
 from target.configuration.schema import Document, Origin, read_table, write_table
@@ -104,7 +105,7 @@ class Addition:
 async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResult:
     """Add a volume, or replicate a local one. Return its LUN, WWID and URLs once it is protected."""
     name, wanted = request.name, await attach_profile(context, request, parse_volume(context, request))
-    settings = parse_settings(request, wanted)
+    settings = parse_settings(context, request, wanted)
     if settings.mode is Mode.LOCAL:
         result = await _add_local(context, request, wanted, settings)
         return replace(result, warning=context.array.volumes.explain_login_keys(wanted))
@@ -174,6 +175,23 @@ def check_fence(fence: str | None, mode: Mode) -> None:
         raise UserError(f"--fence {fence} does not apply to {mode} volumes", fix=fix)
 
 
+def choose_default_fence(config: ArrayConfig, settings: VolumeSettings) -> str:
+    """Return the fence level of a volume that becomes replicated without --fence.
+
+    The winner of a quorum disk continues with its own site's replicas of the whole group, so those must have every
+    acknowledged write. A quorum disk therefore gets ``data``, and a volume that joins its group gets the disk's level.
+    """
+    if settings.mode is not Mode.REPLICATED:
+        return "never"
+    if settings.is_quorum:
+        return "data"
+    quorum_disks = {volume.name for volume in config.volumes if volume.quorum}
+    for pair in config.pairs:
+        if pair.group == settings.group and pair.volume in quorum_disks:
+            return pair.fence.name.lower()
+    return "never"
+
+
 async def attach_profile(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeConfig:
     """Return ``wanted`` with the device profile of ``--emulate``, if any. Raises UserError."""
     if wanted.emulate is None:
@@ -185,11 +203,15 @@ async def attach_profile(context: Context, request: VolumeAddRequest, wanted: Vo
     return await access_store(SHIPPED.get(wanted.emulate, Path(wanted.emulate)), partial(attach_device_profile, wanted))
 
 
-def parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
+def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
     """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
     mode, lun, needs_pair = request.mode, request.lun, request.group or request.peer_file
     check_fence(request.fence, mode)
     for is_invalid, message in (
+        (
+            request.quorum and context.array.peer is None,
+            "--quorum requires two sites; add the second with pairvol site token, or omit the option",
+        ),
         (
             mode is Mode.LOCAL and needs_pair,
             "--group and --peer-file require --active-active or --active-passive; add one",
@@ -213,7 +235,8 @@ def parse_settings(request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSet
         "" if mode is Mode.LOCAL else check_name(request.name if request.group is None else request.group, "--group")
     )
     geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
-    return VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group, request.fence or "never")
+    settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group)
+    return replace(settings, fence=request.fence or choose_default_fence(context.reloader.config, settings))
 
 
 async def _find_size(
@@ -261,6 +284,7 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
     wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
+    wanted["fence"] = request.fence  # the default changes if a quorum disk joins the group
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
     for key, value in found.items():
         if wanted[key] in (None, value) or (key in ("mode", "group", "fence") and not volume.has_pair):

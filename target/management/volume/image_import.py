@@ -33,7 +33,7 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
         return await add.add_volume(context, request)
     await _check_options(context, request, source := Path(request.image))
     wanted = await add.attach_profile(context, request, add.parse_volume(context, request))
-    settings = add.parse_settings(request, wanted)
+    settings = add.parse_settings(context, request, wanted)
     image = await access_store(source, partial(DiskImage.examine, source))
     if image.has_references:  # qemu-img opens them even to measure the image
         text = f"hosts can read any file of this machine that {source} names as a backing file, data file or extent"

@@ -276,7 +276,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
                 f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
             )
         volume = replicas[0][1]
-        settings = _merge_settings(volume.settings, request)
+        settings = _merge_settings(context, volume.settings, request)
         if settings.mode is Mode.LOCAL and volume.has_pair:
             await _stop_replicating(change, before, name)
         elif volume.has_pair and settings != volume.settings:
@@ -291,7 +291,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     return result if settings.mode is Mode.LOCAL else await add.wait_until_protected(context, result)
 
 
-def _merge_settings(settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
+def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
     mode = request.mode or settings.mode
     add.check_fence(request.fence, mode)
     if mode is Mode.LOCAL:
@@ -299,8 +299,9 @@ def _merge_settings(settings: VolumeSettings, request: VolumeSetRequest) -> Volu
             raise UserError("--group requires --active-active or --active-passive", fix="add one, or omit --group")
         return replace(settings, mode=mode, group="", fence="never")
     group = check_name(settings.group or request.name if request.group is None else request.group, "--group")
-    fence = request.fence or settings.fence if mode is Mode.REPLICATED else "never"
-    return replace(settings, mode=mode, group=group, fence=fence)
+    merged = replace(settings, mode=mode, group=group)
+    default = settings.fence if mode is settings.mode else add.choose_default_fence(context.reloader.config, merged)
+    return replace(merged, fence=request.fence or default)
 
 
 def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
