@@ -60,8 +60,10 @@ def parse_unit_url(text: str, flag: str) -> UnitUrl:
     """Parse ``iscsi://HOST[:PORT][/TARGET[/LUN]]``. Raises UserError if it is malformed or contains credentials."""
     _, at, location = text.rpartition("@")  # before parsing: a secret may contain any character, a name has no @
     if at:  # other users can read process arguments; the error message omits the secret
-        alternatives = "pairvol: --chap-user, --chap-secret-file; PyscsiDevice: chap=…"
-        raise UserError(f"{flag} iscsi://…@{location}: credentials are not allowed in the URL ({alternatives})")
+        raise UserError(
+            f"{flag} iscsi://…@{location}: credentials are not allowed in the URL",
+            fix="use --chap-user and --chap-secret-file",
+        )
     try:
         parts = urlsplit(text)
     except ValueError:  # unbalanced brackets

@@ -7,11 +7,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Self
 
-from initiator_shim.initiator.chap import ChapCredentials
+from initiator_shim.device import Device, Rewrite
 from storage_model.errors import UserError
 from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_fault
-from storage_model.options.secret import make_secret
 from storage_model.process.loop_thread import LoopThread
 from storage_model.volume import Buffer
 from target.array.array import Array
@@ -19,7 +18,6 @@ from target.array.fault_control.control import Testbed
 from target.checks.results import SessionRecord, Violation
 from target.checks.rules import parse_rule
 from target.configuration.config import ArrayConfig
-from target.embedded.device import Device, Rewrite
 from target.embedded.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
@@ -35,7 +33,7 @@ class IscsiArray:
     keyword argument, and return an :class:`InjectedFault`.
     """
 
-    def __init__(self, config: ArrayConfig, *, record: bool = True, chap: ChapCredentials | None = None) -> None:
+    def __init__(self, config: ArrayConfig, *, record: bool = True, chap: Sequence[str] | None = None) -> None:
         self._exit_stack = ExitStack()
         self.thread = LoopThread("iSCSI array")
         """The thread that runs the array's event loop."""
@@ -147,13 +145,19 @@ class IscsiArray:
         """
         target_port = self.ports[0] if port is None else self.port(port)
         name = host if host.startswith(("iqn.", "eui.", "naa.")) else _HOST_PREFIX + host
-        credentials = self._chap if chap is None else make_credentials(chap)
-        url = f"iscsi://{target_port.address}/{self.iqn}/{lun}"
-        clear = partial(self._clear_unit_attentions, name) if clear_unit_attention else None
-        return self._exit_stack.enter_context(Device(url, name, timeout, credentials, digests, clear, rewrite))
+        device = Device(
+            f"iscsi://{target_port.address}/{self.iqn}/{lun}",
+            name,
+            chap=self._chap if chap is None else chap,
+            timeout=timeout,
+            digests=digests,
+            clear_unit_attention=clear_unit_attention and self._clear_unit_attentions,
+            rewrite=rewrite,
+        )
+        return self._exit_stack.enter_context(device)
 
-    def _clear_unit_attentions(self, initiator_name: str, isid: bytes) -> None:
-        self.thread.call(partial(self._testbed.clear_unit_attentions, initiator_name, isid))
+    def _clear_unit_attentions(self, device: Device) -> None:
+        self.thread.call(partial(self._testbed.clear_unit_attentions, device.initiator_name, device.isid))
 
     def fault(self, text: str, **options: Option) -> InjectedFault:
         """Inject a fault given as text, such as ``"lose-reply,on=write"``, with further ``options``."""
@@ -368,11 +372,3 @@ def _check_bytes(data: Buffer) -> bytes:
     if not isinstance(data, bytes | bytearray | memoryview):
         raise UserError(f"data must be bytes, such as bytes.fromhex('00 80'), not {type(data).__name__}")
     return bytes(data)
-
-
-def make_credentials(chap: Sequence[str]) -> ChapCredentials:
-    """Convert the ``chap`` argument of a test. Raises UserError."""
-    if isinstance(chap, str) or len(chap) not in (2, 4) or not all(isinstance(each, str) for each in chap):
-        raise UserError("chap must be (user, secret), or (user, secret, target user, target secret) for mutual CHAP")
-    secrets = [make_secret(each.encode(), "chap") for each in chap[1::2]]
-    return ChapCredentials(chap[0], secrets[0], *((chap[2], secrets[1]) if len(chap) == 4 else (None, None)))

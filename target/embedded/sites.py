@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from initiator_shim.config import ShimConfig, parse_unit_url
-from initiator_shim.pyscsi_device import PyscsiDevice
+from initiator_shim.device import Device
 from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -117,12 +117,12 @@ class Site(IscsiArray):
         self.shim_urls = self.thread.run(shim.__aenter__())
         self._exit_stack.callback(lambda: self.thread.run(shim.__aexit__(None, None, None)))
 
-    def host(self, lun: int = 0) -> PyscsiDevice:
+    def host(self, lun: int = 0) -> Device:
         """Log in to ``lun`` through the shim as this site's host, and return a pyscsi device."""
         if not self.shim_urls:
             raise UserError(f"site {self.name} has no shim", fix="use device(), or call start_shim() first")
         name = f"iqn.2026-11.org.pairvol:host-{_SERIALS[self.name]}"
-        return self._exit_stack.enter_context(PyscsiDevice(self.shim_urls[lun], name))
+        return self._exit_stack.enter_context(Device(self.shim_urls[lun], name))
 
     @property
     def testbed(self) -> Testbed:

@@ -3,8 +3,11 @@
 from collections.abc import Callable
 from typing import TypeAlias
 
+from initiator_shim.device import CheckCondition, Device, Reply, ReservationConflict, ScsiStatusError
 from initiator_shim.initiator.session_errors import CommandTimeout, LoginRefused, SessionError, SessionLost
 from initiator_shim.pyscsi_commands import (
+    PairControlInCommand,
+    PairControlOutCommand,
     PersistentReserveIn,
     PersistentReserveOut,
     Release6,
@@ -12,7 +15,6 @@ from initiator_shim.pyscsi_commands import (
     Reserve6,
     Reserve10,
 )
-from initiator_shim.pyscsi_device import ReservationConflict, ScsiStatusError
 from storage_model.errors import UserError
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, Pdu, ScsiCommandPdu
@@ -20,7 +22,6 @@ from storage_model.standards.scsi_sense import Sense, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
 from target.checks.results import SessionRecord, Violation
 from target.embedded.array import IscsiArray, Port, Snapshot, VolumeData
-from target.embedded.device import Device, Reply
 from target.embedded.faults import InjectedFault, UnusedFaultWarning
 from target.embedded.network import Link, Witness, running_witness
 from target.embedded.sites import ArrayPair, Site, StretchedPair
@@ -30,6 +31,7 @@ from target.testing.start import start_array
 __all__ = [
     "ArrayFactory",
     "ArrayPair",
+    "CheckCondition",
     "CommandTimeout",
     "DataOutPdu",
     "Device",
@@ -39,6 +41,8 @@ __all__ = [
     "LoginRefused",
     "LoginRequestPdu",
     "LoginStatus",
+    "PairControlInCommand",
+    "PairControlOutCommand",
     "Pdu",
     "PersistentReserveIn",
     "PersistentReserveOut",

@@ -7,13 +7,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Never
 
+from initiator_shim.device import make_credentials
 from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError, suggest_name
 from storage_model.options.address import format_address
 from target.cli.commands.serve import load_configuration
 from target.configuration.options import describe_setting, list_volume_settings
 from target.configuration.portals import MAX_PORTAL_GROUPS
-from target.embedded.array import IscsiArray, make_credentials
+from target.embedded.array import IscsiArray
 
 DEFAULT_VOLUMES = ("64MiB",)
 
@@ -53,7 +54,7 @@ def start_array(
         chap_settings = files.enter_context(_writing_secrets(credentials))
         rules = _as_list(access) or (["initiator=*"] if credentials else [])
         arguments += [f"--access={rule}{chap_settings}" for rule in rules]
-        array = IscsiArray(load_configuration(arguments)[0], record=record, chap=credentials)
+        array = IscsiArray(load_configuration(arguments)[0], record=record, chap=chap)
         array.call_on_close(files.pop_all().close)  # the reload of add_volume reads the secrets again
         return array
 

@@ -58,7 +58,7 @@ def test_forbidden_cross_package_import_is_reported(path: str, statement: str) -
         ("initiator_shim/relay/relay.py", "import storage_model.protocol.pair_cdb"),
         ("target/array.py", "from target.scsi import task"),
         ("tests/unit/test_a.py", "import target\nimport initiator_shim"),
-        ("target/testing/array.py", "from initiator_shim.pyscsi_device import PyscsiDevice"),
+        ("target/testing/array.py", "from initiator_shim.device import Device"),
     ],
 )
 def test_allowed_cross_package_import_passes(path: str, statement: str) -> None:

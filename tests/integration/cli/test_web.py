@@ -14,8 +14,8 @@ import aiohttp
 import pytest
 from pyscsi.pyscsi.scsi import SCSI
 
+from initiator_shim.device import ReservationConflict
 from initiator_shim.pyscsi_commands import Reserve6
-from initiator_shim.pyscsi_device import ReservationConflict
 from target.harness.processes import ROOT, free_port
 from target.harness.waiting import wait_until
 from target.management.web.metrics import render_metrics as metrics_of

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from pyscsi.pyscsi.scsi import SCSI
 
+from initiator_shim.device import ReservationConflict
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pyscsi_commands import Reserve6
-from initiator_shim.pyscsi_device import ReservationConflict
 from pairvol.testing import ArrayPair, IscsiArray, running_witness, start_array
 from storage_model.errors import UserError
 

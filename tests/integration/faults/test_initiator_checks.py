@@ -25,7 +25,7 @@ BREAKS_MUST, BREAKS_SHOULD = "12 00 83 0200 00", "28 00 00000000 00 0002 00"
 CLIENT = """
 import os, sys, urllib.request
 from target.testing import Device
-with Device(os.environ["ISCSI_URL"], "iqn.2026-11.org.example:client", 30, None, False, None) as device:
+with Device(os.environ["ISCSI_URL"], "iqn.2026-11.org.example:client", clear_unit_attention=False) as device:
     device.send(sys.argv[1], read=512)
 for path in ("/violations", "/sessions"):
     print(urllib.request.urlopen(os.environ["PAIRVOL_CONTROL"] + path).read().decode().replace("\\n", ""))

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from initiator_shim.device import Rewrite
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, NopOutPdu, Pdu, ScsiCommandPdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from target.checks import observer
 from target.checks.rules import Rule
-from target.embedded.device import Rewrite
 from target.harness.waiting import wait_until
 from target.testing import ArrayFactory, Device, IscsiArray, SessionError, TaskFunction
 

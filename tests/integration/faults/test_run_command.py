@@ -20,9 +20,9 @@ from tests.support.fault_commands import read, write
 
 USE_THE_ARRAY = """
 import os, sys, urllib.request
-from initiator_shim.pyscsi_device import PyscsiDevice
+from initiator_shim.device import Device
 urllib.request.urlopen(os.environ["PAIRVOL_CONTROL"] + "/faults", b"fail,on=any,times=1\\nfull")
-PyscsiDevice(os.environ["ISCSI_URL"]).close()
+Device(os.environ["ISCSI_URL"]).close()
 print(os.environ["ISCSI_PORTAL"], len(os.environ["ISCSI_URLS"].split()), sys.argv[1:])
 sys.exit(7)
 """
@@ -166,7 +166,7 @@ def test_token_is_required_and_admits_any_host_name(monkeypatch: pytest.MonkeyPa
 
 
 def connect(url: str) -> Device:
-    disk = Device(url, "iqn.2026-11.org.pairvol:host", 30, None, False, None)
+    disk = Device(url, "iqn.2026-11.org.pairvol:host", clear_unit_attention=False)
     disk.send(bytes(6))  # takes the power-on unit attention
     return disk
 

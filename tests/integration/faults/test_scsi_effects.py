@@ -5,7 +5,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from initiator_shim.pyscsi_device import PyscsiDevice
 from storage_model.faults.fault import MAX_FAULTS
 from storage_model.faults.requests import COMMANDS
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOut
@@ -195,7 +194,7 @@ def test_held_write_of_a_preempted_host_is_not_executed(iscsi_array: IscsiArray,
 def test_faults_never_match_the_commands_that_remove_them(iscsi_array: IscsiArray, disk: Device) -> None:
     everything = iscsi_array.fault("ignore", on="any+login+logout", port=1)
     for_lun = iscsi_array.fail(on="any", lun=0)
-    with PyscsiDevice(iscsi_array.url, ADMIN_INITIATOR_NAME):
+    with Device(iscsi_array.url, ADMIN_INITIATOR_NAME):
         assert disk.send(PairControlOut(PairOut.SET_FAULTS).encode()).is_good
     assert (everything.hits, for_lun.hits) == (0, 0)
     everything.remove()

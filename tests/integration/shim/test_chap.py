@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from initiator_shim.device import Device
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused, SessionError, TargetNotTrusted
 from initiator_shim.initiator.transport import IscsiSession, discover
-from initiator_shim.pyscsi_device import PyscsiDevice
 from storage_model.options.secret import Secret
 from tests.robustness.chap_array import CREDENTIALS, ChapArray, chap_array, secret_file
 from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER
@@ -140,14 +140,14 @@ async def test_pyscsi_device_logs_in_with_chap(array: ChapArray) -> None:
     host, port = array.process.address
     url = f"iscsi://{host}:{port}/{array.process.iqn}/0"
 
-    def inquire(chap: ChapCredentials | None) -> bytes:
+    def inquire(chap: tuple[str, ...] | None) -> bytes:
         from pyscsi.pyscsi.scsi import SCSI
 
-        with SCSI(PyscsiDevice(url, chap=chap), 512) as scsi:
+        with SCSI(Device(url, chap=chap), 512) as scsi:
             return bytes(scsi.inquiry().result["t10_vendor_identification"])
 
     async with asyncio.timeout(20):
-        assert (await asyncio.to_thread(inquire, CREDENTIALS)).strip() == b"PAIRVOL"
+        assert (await asyncio.to_thread(inquire, (USER, SECRET.decode()))).strip() == b"PAIRVOL"
         with pytest.raises(SessionError, match="authentication failure"):
             await asyncio.to_thread(inquire, None)
 

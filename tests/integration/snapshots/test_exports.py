@@ -48,7 +48,7 @@ class Site(Array):
 
     def disk(self, host: str, lun: int) -> Device:
         url = f"iscsi://127.0.0.1:{self.port}/{self.iqn}/{lun}"
-        device = self._devices.enter_context(Device(url, host, 30.0, None, False, None))
+        device = self._devices.enter_context(Device(url, host, clear_unit_attention=False))
         device.send(TEST_UNIT_READY)
         return device
 

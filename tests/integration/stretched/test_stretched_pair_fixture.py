@@ -15,9 +15,9 @@ import pytest
 from pyscsi.pyscsi.scsi import SCSI
 
 from initiator_shim.config import parse_unit_url
+from initiator_shim.device import Device, ReservationConflict
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pyscsi_commands import Reserve6
-from initiator_shim.pyscsi_device import PyscsiDevice, ReservationConflict
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
@@ -155,7 +155,7 @@ def test_link_cut_has_one_winner(pair: StretchedPair, silent: bool) -> None:
     assert (pair.a.status().protection is Protection.PROTECTED) == silent
     assert pair.wait_for_failover() is pair.a
     disk_at(pair.a).write10(0, 1, block(0))
-    with pytest.raises(PyscsiDevice.CheckCondition, match=r"(?i)not ready"):
+    with pytest.raises(Device.CheckCondition, match=r"(?i)not ready"):
         disk_at(pair.b).write10(0, 1, block(1))
     pair.link.restore()
     pair.wait_until_protected()
@@ -179,7 +179,7 @@ def test_faults_affect_only_the_hosts_of_their_site(pair: StretchedPair, name: s
     for spec, message in (("fail,on=write", "WRITE ERROR"), ("full", "SPACE ALLOCATION FAILED")):
         fault = site.fault(spec)
         there.write10(0, 1, block(0))
-        with pytest.raises(PyscsiDevice.CheckCondition, match=message):
+        with pytest.raises(Device.CheckCondition, match=message):
             here.write10(0, 1, block(1))
         assert fault.hits == 1 and here.read10(0, 1).datain == block(0)
         site.heal()

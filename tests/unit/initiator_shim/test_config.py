@@ -1,4 +1,4 @@
-"""Parsing of ``iscsi://HOST[:PORT][/TARGET[/LUN]]`` URLs for pairvol and PyscsiDevice."""
+"""Parsing of ``iscsi://HOST[:PORT][/TARGET[/LUN]]`` URLs for pairvol and Device."""
 
 import pytest
 
