@@ -22,11 +22,11 @@ from scripts.benchmark.programs import INITIATOR, Programs, output_of, seconds_o
 from scripts.benchmark.rows import GIB, MIB, Load
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.sizes import format_bytes, parse_size
+from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.harness.processes import running
 from target.management.setup import commands
 from target.management.setup.options import VAULT_PORT
-from target.management.setup.token import VaultToken
 
 _HOST = f"{INITIATOR}-0"  # the first session of the load generator
 _NEAR, _FAR = "192.0.2.1", "192.0.2.2"

@@ -11,6 +11,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import report_pair_status
 from scripts.harness.witness import WitnessProcess
+from storage_model.options.token import JoinToken
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
@@ -20,7 +21,6 @@ from target.harness.processes import Completed, free_port, run_to_end
 from target.harness.waiting import wait_until
 from target.management.setup import commands
 from target.management.setup.bundle import Bundle
-from target.management.setup.token import JoinToken
 
 TIMEOUT_SECONDS = 120.0
 

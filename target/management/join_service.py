@@ -15,6 +15,7 @@ from pathlib import Path, PurePath
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, split_address
+from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
@@ -46,7 +47,6 @@ from target.management.setup.site_directory import (
     peer_serial_of,
     read_file,
 )
-from target.management.setup.token import JoinToken, renewal_hint
 from target.management.site import accept_replacement, check_can_rebuild
 from target.runtime.background_tasks import RunningTasks
 from target.state.drop_in_store import SECRETS_DIRECTORY

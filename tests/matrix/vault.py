@@ -7,8 +7,8 @@ from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import Address
+from storage_model.options.token import VaultToken
 from target.harness.waiting import wait_until
-from target.management.setup.token import VaultToken
 from tests.matrix.checks import compare_export
 from tests.matrix.hosts import GOOD
 from tests.matrix.installation import Installation, Property, Snapshot, Volume

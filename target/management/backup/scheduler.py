@@ -21,6 +21,7 @@ from storage_model.management.backup import ScheduleKind, ScheduleStatus
 from storage_model.management.catalog import BackupSchedule, Schedule, SnapshotSchedule
 from storage_model.management.snapshot import SnapshotInfo
 from storage_model.options.sizes import format_bytes
+from storage_model.options.token import VaultToken
 from storage_model.pair.states import PairRole, PairState
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
@@ -36,7 +37,6 @@ from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.catalog.shared import SharedCatalog
 from target.management.catalog.volume_drop_in import VolumeDropIn
-from target.management.setup.token import VaultToken
 from target.management.setup.vault_settings import load_settings
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.runtime.background_tasks import RunningTasks

@@ -36,6 +36,7 @@ from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.snapshot import SnapshotListRequest
 from storage_model.options.sizes import format_bytes, parse_copy_rate
+from storage_model.options.token import VaultToken
 from storage_model.protocol.hello_frames import SCHEDULES_VERSION
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
 from target.array.served_volume import ServedVolume
@@ -47,7 +48,6 @@ from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.catalog.change import CatalogChange, changing_catalog
 from target.management.context import Context, handles, step
-from target.management.setup.token import VaultToken
 from target.management.snapshots import list_snapshots, report_while
 from target.management.volume.facts import open_volume
 

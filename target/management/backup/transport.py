@@ -25,6 +25,7 @@ from storage_model.errors import UserError, fix_for_listening
 from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.management.events import make_printable
 from storage_model.options.address import Address
+from storage_model.options.token import VaultToken, certificate_fingerprint
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
@@ -33,7 +34,6 @@ from storage_model.protocol.management import Failure
 from storage_model.volume import VolumeError
 from target.backup.vault import Vault
 from target.management.setup.exchange import client_context, describe_network_error
-from target.management.setup.token import VaultToken, certificate_fingerprint
 from target.runtime.background_tasks import RunningTasks
 
 log = logging.getLogger("pairvol.backup")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.address import is_wildcard_address, parse_host
+from storage_model.options.token import JoinToken
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
 from target.configuration.config import check_iqn
@@ -18,7 +19,6 @@ from target.configuration.witness import WitnessConfig
 from target.management.setup import commands
 from target.management.setup.bundle import Bundle
 from target.management.setup.options import WITNESS_OPTIONS
-from target.management.setup.token import JoinToken
 from target.management.setup.witness_access import check_built_in_witness, check_etcd, find_token, resolve_token
 from target.volumes.block_device import find_stable_path
 

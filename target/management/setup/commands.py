@@ -12,6 +12,7 @@ from storage_model.backup.periods import parse_retention
 from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import ISCSI_PORT, Address, split_address
+from storage_model.options.token import JoinToken
 from storage_model.process.locations import is_witness_dir
 from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
@@ -36,7 +37,6 @@ from target.management.setup.site_directory import (
     portal_of,
     site_document,
 )
-from target.management.setup.token import JoinToken
 from target.management.setup.vault_settings import set_up_vault
 from target.state.drop_in_store import SECRETS_DIRECTORY
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from storage_model.errors import PairvolError, UserError, fix_for_file
 from storage_model.formats import Message, decode_json, encode_json
 from storage_model.options.address import Address
+from storage_model.options.token import JoinToken, certificate_fingerprint, renewal_hint
 from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.process.tcp import listen
@@ -31,7 +32,6 @@ from target.management.setup.site_directory import (
     link_document,
     peer_serial_of,
 )
-from target.management.setup.token import JoinToken, certificate_fingerprint, renewal_hint
 from target.replication.link.tls import SiteCertificate
 from target.runtime.background_tasks import RunningTasks
 from target.volumes.block_device import is_block_device

@@ -18,11 +18,11 @@ from msgspec import field
 from storage_model.errors import UserError, fix_for_file
 from storage_model.formats import Stored, encode_json
 from storage_model.options.address import Address, is_loopback
+from storage_model.options.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
 from storage_model.process.locations import LOCK_FILE
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.portals import DEFAULT_GROUP_TAG
 from target.configuration.schema import Document
-from target.management.setup.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
 from target.replication.link.tls import SiteCertificate, generate_certificate, names_array
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
 from target.state.metadata_store import check_state_format

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from storage_model.errors import UserError
 from storage_model.management.witness import WitnessSettings
 from storage_model.options.secret import Secret
+from storage_model.options.token import WitnessToken, certificate_fingerprint
 from storage_model.pair.timeouts import WITNESS_CONNECT_TIMEOUT_SECONDS
 from target.configuration.credentials import load_witness_credentials
 from target.configuration.witness import WitnessConfig
-from target.management.setup.token import WitnessToken, certificate_fingerprint
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, StoreUnreachable

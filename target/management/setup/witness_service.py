@@ -18,12 +18,12 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.formats import Stored, Uint16
 from storage_model.options.address import Address, is_loopback, parse_host, peer_address
+from storage_model.options.token import SERVICE_SECRET_BYTES, WitnessToken, certificate_fingerprint
 from storage_model.process.locations import WITNESS_IDENTITY_FILE
 from storage_model.process.service import sd_notify
 from storage_model.process.tcp import log_accept_failures
 from target.management.setup.options import WITNESS_PORT
 from target.management.setup.site_directory import SiteDirectory, check_is_local
-from target.management.setup.token import SERVICE_SECRET_BYTES, WitnessToken, certificate_fingerprint
 from target.replication.link.tls import generate_service_certificate
 from target.replication.witness.server import ServerCredentials, WitnessServer
 from target.runtime.signals import handle_signals

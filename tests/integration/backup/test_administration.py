@@ -11,9 +11,9 @@ import pytest
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.options.token import VaultToken
 from target.faults.proxy import LinkProxy
 from target.harness.waiting import wait_until
-from target.management.setup.token import VaultToken
 from tests.matrix.installation import run_tool
 from tests.support.backups import (
     RARELY,

@@ -9,10 +9,10 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
+from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.harness.processes import running
 from target.harness.waiting import wait_until
-from target.management.setup.token import VaultToken
 from tests.support.backups import (
     RARELY,
     SECONDS,

@@ -24,6 +24,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
+from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
@@ -31,7 +32,6 @@ from storage_model.standards.scsi_persistent_reservation import decode_full_stat
 from target.configuration.witness import parse_witness
 from target.harness.waiting import wait_until
 from target.management.setup import commands
-from target.management.setup.token import JoinToken
 from target.replication.witness.etcd import Etcd
 from tests.support.grants import can_read, list_grants
 from tests.support.management import manage

@@ -16,11 +16,11 @@ import pytest
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.witness import SecureWitnessProcess, WitnessProcess
 from storage_model.options.address import Address
+from storage_model.options.token import WitnessToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
 from target.harness.processes import ChildProcess, Completed, free_port, run_to_end
 from target.harness.waiting import wait_until
-from target.management.setup.token import WitnessToken
 from tests.support.idle_clients import idle_http_clients
 
 DEADLINE = 60.0

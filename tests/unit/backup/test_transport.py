@@ -22,6 +22,7 @@ from storage_model.backup.protocol import (
 )
 from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.options.token import VaultToken, certificate_fingerprint
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from target.faults.proxy import LinkProxy
@@ -29,7 +30,6 @@ from target.harness.processes import free_port
 from target.management.backup import transport
 from target.management.backup.transport import PROTOCOL_VERSION, VaultClient, VaultServer
 from target.management.setup.exchange import client_context, server_context
-from target.management.setup.token import VaultToken, certificate_fingerprint
 from target.replication.link.tls import generate_service_certificate
 from tests.support.vault_bench import VaultBench
 

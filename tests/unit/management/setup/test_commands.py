@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from storage_model.options.token import JoinToken
 from target.cli.commands.serve import load_configuration
 from target.cli.main import main
 from target.configuration.config import ArrayConfig
@@ -17,7 +18,6 @@ from target.configuration.portals import all_portal_groups
 from target.harness.processes import ROOT, free_port
 from target.management.setup import witness_access
 from target.management.setup.site_directory import SiteDirectory
-from target.management.setup.token import JoinToken
 from tests.support.link_certificates import Authority
 
 Run = Callable[[str], dict]

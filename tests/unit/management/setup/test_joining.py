@@ -6,9 +6,9 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.options.token import JoinToken
 from target.management.setup import exchange
 from target.management.setup.site_directory import SetupRecord
-from target.management.setup.token import JoinToken
 from target.replication.link.tls import SiteCertificate
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from target.management.setup.token import JoinToken
+from storage_model.options.token import JoinToken
 
 TOKEN = JoinToken("berlin", Address("192.0.2.1", 3262), bytes(range(16)), "999999999999", 1 << 31, False, b"s" * 12)
 
