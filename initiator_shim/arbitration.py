@@ -100,7 +100,7 @@ async def _decide(
                 return Decision(False, epoch, _ABORTED_REASON)
             if status.role is PairRole.SMPL:
                 return Decision(False, epoch, "the quorum volume is not paired")
-            if attempt and not _is_owner(nexus, status):
+            if attempt and not status.is_owned_here_by(nexus.initiator_name):
                 return Decision(False, epoch, f"the pair changed during arbitration; {_describe_owner(status)}")
             try:
                 await _claim(executor, nexus, lun, status, deadline)
@@ -140,7 +140,7 @@ def _remaining_or_raise(deadline: Deadline) -> float:
 
 
 def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
-    if _is_owner(nexus, status):
+    if status.is_owned_here_by(nexus.initiator_name):
         # In PSUS the array commits a new epoch for the owner, or only votes for it if the peer is unreachable.
         next_epoch = "; the next epoch is also committed or prepared for it, so that no other host can win it"
         return Decision(
@@ -149,15 +149,6 @@ def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
     # The command was conditional on the epoch in `status`, so it committed the next epoch.
     verb = "resync of the P-VOL" if status.role is PairRole.P_VOL else "swap resync of the S-VOL"
     return Decision(True, status.epoch + 1, f"the {verb} was committed")
-
-
-def _is_owner(nexus: ITNexus, status: PairStatus) -> bool:
-    """Return True if the quorum volume's owner has the initiator name of ``nexus`` and is at the local array.
-
-    The ISID is ignored, because ownership survives a new login. The array decides whether this session may use it.
-    """
-    owner = status.owner
-    return owner is not None and owner.initiator_name == nexus.initiator_name and status.owner_serial == status.serial
 
 
 def _describe_owner(status: PairStatus) -> str:

@@ -7,7 +7,12 @@ from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, Address, is_wildcard_address, split_address
 from storage_model.options.broker import Broker
+from storage_model.options.secret import Secret
+from storage_model.options.token import ShimToken
+from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME, name_shim
 
+DEFAULT_LISTEN = Address("127.0.0.1", 3261)
+DEFAULT_DEADLINE_SECONDS = 3.0
 DEADLINE_RANGE_SECONDS = (0.1, 60.0)
 
 
@@ -16,7 +21,7 @@ class ShimConfig:
     """The shim's settings.
 
     ``deadline`` is the longest time that a RESERVE may be held for arbitration, in seconds. ``name`` identifies this
-    shim in MQTT topics and in its initiator name.
+    shim in MQTT topics and, without a token, in its initiator name.
     """
 
     listen: Address
@@ -28,6 +33,21 @@ class ShimConfig:
     """Credentials for the shim's own sessions. The host's logins pass through with the host's credentials."""
     advertise: Address | None = None
     """The shim address to give to hosts behind NAT. If None, each host gets the local address of its connection."""
+    token: ShimToken | None = None
+    """The token of the one host that the shim serves. Without one, the shim needs a hand-written access rule."""
+
+    @classmethod
+    def from_token(cls, token: ShimToken, listen: Address = DEFAULT_LISTEN) -> "ShimConfig":
+        """Return the default settings for a token from ``pairvol host add``."""
+        accounts = [(user, Secret(secret.encode())) for user, secret in token.accounts]
+        mutual = accounts[1] if len(accounts) > 1 else (None, None)
+        chap = ChapCredentials(*accounts[0], *mutual) if accounts else None
+        return cls(listen, token.array, DEFAULT_DEADLINE_SECONDS, token.host, chap=chap, token=token)
+
+    @property
+    def initiator_name(self) -> str:
+        """The initiator name of the shim's own sessions."""
+        return SHIM_INITIATOR_NAME.format(self.name.lower()) if self.token is None else name_shim(self.token.host)
 
     def __post_init__(self) -> None:
         low, high = DEADLINE_RANGE_SECONDS

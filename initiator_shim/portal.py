@@ -65,6 +65,7 @@ class ShimPortal:
     """The listener for the host's initiator. ``controls`` holds a started control session for each array target.
 
     ``advertise`` is the address given to hosts; if it is None, the local address of each connection is used.
+    ``declared_name`` is the initiator name of a host's own shim, which it adds to each relayed login.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class ShimPortal:
         new_control: ControlFactory,
         on_decision: DecisionListener | None = None,
         advertise: Address | None = None,
+        declared_name: str = "",
     ) -> None:
         self._array = array
         self._deadline = deadline
@@ -82,6 +84,7 @@ class ShimPortal:
         self._new_control = new_control
         self._on_decision = on_decision
         self._advertise = advertise
+        self._declared_name = declared_name
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None
         self._server: asyncio.Server | None = None
@@ -130,7 +133,7 @@ class ShimPortal:
         return self._splice_pipe
 
     def _accept(self) -> asyncio.BaseProtocol:
-        return RelayedConnection(self, self._advertise).host_side
+        return RelayedConnection(self, self._advertise, self._declared_name).host_side
 
     def admit(self, connection: RelayedConnection) -> None:
         self._connections.add(connection)

@@ -4,24 +4,26 @@ import asyncio
 import logging
 import secrets
 import signal
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from initiator_shim.arbitration import Decision
 from initiator_shim.config import ShimConfig
 from initiator_shim.control_session import ControlSession
 from initiator_shim.event_bus import EventBus
-from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.session_errors import SessionError, access_rule_hint
+from initiator_shim.initiator.session_errors import LoginRefused, SessionError, access_rule_hint
 from initiator_shim.initiator.transport import discover
+from initiator_shim.pair_client import PairRefused, report_pair_status
 from initiator_shim.portal import DecisionListener, ShimPortal
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.options.address import Address
 from storage_model.process.service import sd_notify
 from storage_model.process.standard_streams import print_checked
 from storage_model.process.tcp import log_accept_failures
-from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
+from storage_model.protocol.pair_status import StatusFlag
+
+_STATUS_TIMEOUT_SECONDS = 10.0
+_HOST_ADD_ADVICE = "start the shim with the token that pairvol host add prints"
 
 _log = logging.getLogger("pairvol.shim")
 
@@ -32,7 +34,7 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
 
     Raises UserError if the shim cannot start.
     """
-    name = SHIM_INITIATOR_NAME.format(config.name.lower())
+    name = config.initiator_name
     isid = b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5, type 10b: random, new for each start
 
     def new_control(target_name: str) -> ControlSession:
@@ -40,21 +42,22 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
 
     controls: dict[str, ControlSession] = {}
     bus = EventBus(config.broker, config.name) if config.broker else None
+    declared_name = "" if config.token is None else name
+    on_decision = _make_decision_publisher(bus)
     portal = ShimPortal(
-        config.array, config.deadline, controls, new_control, _make_decision_publisher(bus), config.advertise
+        config.array, config.deadline, controls, new_control, on_decision, config.advertise, declared_name
     )
     async with AsyncExitStack() as cleanup:
         cleanup.push_async_callback(_stop_all, controls)
-        for target_name in await _discover_targets(config.array, name, config.chap):
-            controls[target_name] = new_control(target_name)
-            try:
+        try:
+            for target_name in await _list_targets(config):
+                controls[target_name] = new_control(target_name)
                 await controls[target_name].start(must_connect=True)
-            except SessionError as error:
-                raise UserError(
-                    f"--array {config.array}: {target_name}: {error}", fix="see the log of the array"
-                ) from None
-        address = await portal.listen(config.listen)
-        cleanup.push_async_callback(portal.stop)
+            address = await portal.listen(config.listen)
+            cleanup.push_async_callback(portal.stop)
+            await _check_volumes(config, controls.values())
+        except SessionError as error:
+            raise _explain_failure(config, error) from None
         if bus is not None:
             cleanup.push_async_callback(_cancel_and_wait, asyncio.create_task(bus.run()))
         units = ((target_name, lun) for target_name, control in controls.items() for lun in control.luns)
@@ -75,16 +78,60 @@ async def run(config: ShimConfig) -> None:
         sd_notify("STOPPING=1")
 
 
-async def _discover_targets(array: Address, initiator_name: str, chap: ChapCredentials | None) -> list[str]:
-    try:
-        targets = await discover(array.host, array.port, initiator_name, chap=chap)
-    except SessionError as error:
-        raise UserError(
-            f"--array {array}: {error}", fix="check that the array is running, and that --array is its portal"
-        ) from None
+async def _list_targets(config: ShimConfig) -> list[str]:
+    """Return the names of the array's targets. Raises SessionError or UserError."""
+    if config.token is not None:
+        return [config.token.target_name]  # discovery may require another account
+    targets = await discover(config.array.host, config.array.port, config.initiator_name, chap=config.chap)
     if not targets:
-        raise UserError(f"--array {array}: discovery returned no targets: {access_rule_hint(initiator_name)}")
+        hint = access_rule_hint(config.initiator_name)
+        raise UserError(f"--array {config.array}: discovery returned no targets: {hint}")
     return [target_name for target_name, _ in targets]
+
+
+async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession]) -> None:
+    """Raise UserError if the array grants the shim nothing to arbitrate. A hand-written shim may only relay."""
+    units = [(control, lun) for control in controls for lun in control.luns]
+    for control, lun in units:
+        if await _needs_arbitration(control, lun):
+            return
+    if config.token is not None:
+        raise UserError(
+            f"host {config.token.host} has no active/passive quorum disk, so it needs no shim",
+            fix=f"give it one with pairvol host add {config.token.host} --volume NAME, or log in to the array directly",
+        )
+    if not units:
+        raise UserError(
+            f"--array {config.array}: the array grants {config.initiator_name} no volume",
+            fix=f"add the quorum disk to its access rule, or {_HOST_ADD_ADVICE}",
+        )
+    _log.warning(
+        "array %s: no active/passive quorum disk is visible, so no RESERVE is arbitrated; set quorum = true on a paired"
+        " volume, and add it to the shim's access rule",
+        config.array,
+    )
+
+
+async def _needs_arbitration(control: ControlSession, lun: int) -> bool:
+    try:
+        status = await report_pair_status(control, lun, _STATUS_TIMEOUT_SECONDS)
+    except PairRefused:
+        return False
+    return StatusFlag.QUORUM in status.flags and not status.is_stretched
+
+
+def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:
+    """Return the error for a session with the array that has failed at startup."""
+    token = config.token
+    if token is None:
+        fix = "check that the array is running, and that --array is its portal"
+        if isinstance(error, LoginRefused):
+            fix = f"on sites from pairvol init, {_HOST_ADD_ADVICE}"
+        return UserError(f"--array {config.array}: {error}", fix=fix)
+    renewal = f"pairvol host add {token.host} at an array prints the current token"
+    if isinstance(error, LoginRefused):
+        return UserError(f"the array at {config.array} refused the token: {error.reason}", fix=renewal)
+    return UserError(f"the array of this token: {error}", fix=f"check that it is running; {renewal}")
 
 
 def _make_decision_publisher(bus: EventBus | None) -> DecisionListener | None:

@@ -45,6 +45,7 @@ class LoginRefused(SessionError):
         hint = hints.get(status, "")
         super().__init__(f"the target refused the login: {reason} (status {status:04X}h){hint}")
         self.status = status
+        self.reason = reason
 
 
 class TargetNotTrusted(SessionError):

@@ -148,9 +148,10 @@ class RelayedConnection:
     ``advertise`` is the shim address given to the host; if it is None, the connection's local address is used.
     """
 
-    def __init__(self, owner: ConnectionOwner, advertise: Address | None = None) -> None:
+    def __init__(self, owner: ConnectionOwner, advertise: Address | None = None, declared_name: str = "") -> None:
         self._owner = owner
         self._advertise = advertise
+        self._declared_name = declared_name
         self._loop = asyncio.get_running_loop()
         self.host_side = _Side(self, "host", owner.receive_buffer)
         self._array_side = _Side(self, "array", owner.receive_buffer)
@@ -167,7 +168,7 @@ class RelayedConnection:
             if peer := side.transport.get_extra_info("peername"):  # None if the host has already disconnected
                 self.host = peer[0]
                 self._host_address = str(Address(*peer[:2]))
-            self.relay = Relay(str(address))
+            self.relay = Relay(str(address), declared_name=self._declared_name)
             self._login_timer = self._loop.call_later(_LOGIN_TIMEOUT_SECONDS, self._on_login_timeout)
             self._owner.admit(self)
             return

@@ -2,7 +2,7 @@
 
 PDUs pass through unchanged (Figure 6), with three exceptions:
 
-- Login keys that a proxy cannot support are negotiated down.
+- Login keys that a proxy cannot support are negotiated down, and a host's own shim adds its name to the login.
 - Target addresses that would let the host bypass the shim are replaced by the shim's address.
 - A GOOD response to RESERVE is held until it has been arbitrated (Figure 5). All traffic from array to host queues
   behind it until :meth:`Relay.release_arbitrated` releases it as GOOD or as RESERVATION CONFLICT.
@@ -94,12 +94,13 @@ class _PendingReserve:
 class Relay:
     """The protocol state of one host connection and its array connection.
 
-    ``own_address`` is the shim's ``host:port`` as the host sees it. The ``receive`` methods raise RemoteProtocolError
-    (reason: a RejectReason) on an unrecoverable protocol error; the caller must then close both connections.
+    ``own_address`` is the shim's ``host:port`` as the host sees it, and ``declared_name`` is the name that it adds to
+    the login, if any. The ``receive`` methods raise RemoteProtocolError (reason: a RejectReason) on an unrecoverable
+    protocol error; the caller must then close both connections.
     """
 
-    def __init__(self, own_address: str, target_port: int = 1) -> None:
-        self._login = LoginTracker(own_address)
+    def __init__(self, own_address: str, target_port: int = 1, declared_name: str = "") -> None:
+        self._login = LoginTracker(own_address, declared_name)
         self._target_port = target_port
         self._isid = bytes(6)
         self.in_login = True

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from storage_model.errors import RemoteProtocolError
+from storage_model.protocol.pair_cdb import SHIM_LOGIN_KEY
 from storage_model.standards.iscsi_codes import RejectReason
 from storage_model.standards.iscsi_text import parse_in_range
 from storage_model.volume import Buffer
@@ -86,6 +87,8 @@ class LoginTracker:
     """
 
     own_address: str
+    declared_name: str = ""
+    """The shim's initiator name, if the array is to learn that this shim relays the session."""
     array_address: str = ""
     initiator_name: str = ""
     target_name: str | None = None
@@ -108,7 +111,12 @@ class LoginTracker:
         return self._digests.get("DataDigest") == "CRC32C"
 
     def rewrite_from_host(self, pairs: list[KeyValue]) -> list[KeyValue]:
-        return [self._track_and_clamp(pair, host=True) for pair in pairs]
+        """Track and clamp the host's keys, and add the shim's name to the request that first names the host."""
+        was_named = bool(self.initiator_name)
+        forwarded = [self._track_and_clamp(pair, host=True) for pair in pairs]
+        if self.declared_name and self.initiator_name and not was_named:
+            forwarded.append((SHIM_LOGIN_KEY.encode(), self.declared_name.encode()))
+        return forwarded
 
     def rewrite_from_array(self, pairs: list[KeyValue]) -> list[KeyValue]:
         """Track and clamp the array's keys, and replace each target's addresses by the shim's address.

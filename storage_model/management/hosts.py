@@ -36,6 +36,8 @@ class HostVolume(Message, frozen=True):
     name: str
     lun: int
     wwid: str
+    needs_shim: bool = False
+    """True for an active/passive quorum disk."""
 
 
 class HostPaths(Message, frozen=True):
@@ -46,6 +48,13 @@ class HostPaths(Message, frozen=True):
     portals: tuple[Portal, ...]
     volumes: tuple[HostVolume, ...]
     logged_in: bool
+
+
+class HostShim(Message, frozen=True):
+    """The token for ``pairvol shim``, and the site whose first portal that shim relays."""
+
+    token: str
+    site: str
 
 
 class HostAddResult(Message, frozen=True):
@@ -62,6 +71,8 @@ class HostAddResult(Message, frozen=True):
     """The hosts that were logged in without a rule, and now have one for all volumes."""
     absent_site: str | None
     """The peer, if it receives the change only when it connects."""
+    shim: HostShim | None = None
+    """The host's shim, if it can write an active/passive quorum disk and its site is connected."""
 
 
 class HostRemoveRequest(Request, frozen=True):

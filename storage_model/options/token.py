@@ -1,4 +1,7 @@
-"""The tokens for a join, a witness and a vault. Each has an address, the fingerprint of a certificate, and a secret."""
+"""The tokens for a join, a witness, a vault and a shim.
+
+A token is one word with all that a command needs to connect: an address, the identity of the server, and a secret.
+"""
 
 import base64
 import struct
@@ -10,6 +13,7 @@ from ipaddress import ip_address
 from typing import ClassVar, Self
 
 from storage_model.errors import UserError
+from storage_model.formats import decode_json, encode_json
 from storage_model.options.address import Address
 
 LIFETIME_SECONDS = 24 * 3600
@@ -23,6 +27,10 @@ SERVICE_SECRET_BYTES = 16
 _WITNESS_PREFIX = "pw1"
 _SERVICE_HEADER = struct.Struct(f">{_FINGERPRINT_BYTES}s{SERVICE_SECRET_BYTES}sH")
 """fingerprint, secret, port. The host follows."""
+_VAULT_PREFIX = "pb1"
+_SHIM_PREFIX = "ps1"
+_KINDS = {_PREFIX: "join", _WITNESS_PREFIX: "witness", _VAULT_PREFIX: "vault", _SHIM_PREFIX: "shim"}
+MAX_SHIM_TOKEN_BYTES = 16 << 10
 _CHECKSUM_BYTES = 3
 _HOST_NAME = 0
 """The first byte of the host field if a name follows. Otherwise it is the IP version, and the address follows."""
@@ -69,7 +77,7 @@ class JoinToken:
         except (ValueError, IndexError, struct.error):
             pass
         raise UserError(
-            "the join token is mistyped or incomplete",
+            _describe_invalid(word, _PREFIX),
             fix=f"copy the whole word that starts with {_PREFIX} from the output of pairvol init, pairvol site token or"
             " pairvol site replace",
         )
@@ -103,16 +111,15 @@ class _ServiceToken:
 class VaultToken(_ServiceToken):
     """The right to add and read the recovery points of a vault."""
 
-    _prefix = "pb1"
+    _prefix = _VAULT_PREFIX
 
     @classmethod
     def decode(cls, text: str) -> "VaultToken":
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
         if token := cls._parse(word := "".join(text.lower().split())):
             return token
-        other = {_PREFIX: "join", _WITNESS_PREFIX: "witness"}.get(word[: len(_PREFIX)])
         raise UserError(
-            f"this is a {other} token, not a vault token" if other else "the vault token is mistyped or incomplete",
+            _describe_invalid(word, cls._prefix),
             fix=f"run pairvol backup vault at the vault, and copy the whole word that starts with {cls._prefix}",
         )
 
@@ -135,14 +142,42 @@ class WitnessToken(_ServiceToken):
         """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
         if token := cls._parse(word := "".join(text.lower().split())):
             return token
-        if word.startswith(_PREFIX):
-            problem = "this is a join token, not a witness token"
-        elif "." in word or ":" in word:
+        if "." in word or ":" in word:
             problem = f"{text.rpartition('@')[2][:40]!r} is neither a witness token nor an http or https URL of etcd"
         else:
-            problem = "the witness token is mistyped or incomplete"
+            problem = _describe_invalid(word, cls._prefix)
         fix = f"run pairvol witness token at the witness, and copy the whole word that starts with {_WITNESS_PREFIX}"
         raise UserError(problem, fix=fix)
+
+
+@dataclass(frozen=True, slots=True)
+class ShimToken:
+    """The settings of the shim of the initiator ``host``: the array at its site, and the host's own CHAP accounts."""
+
+    host: str
+    array: Address
+    target_name: str
+    accounts: tuple[tuple[str, str], ...] = field(repr=False)
+    """(user, secret) for CHAP and then for mutual CHAP, as far as the host uses them."""
+
+    def encode(self) -> str:
+        """Return the token as one word of lower-case letters and digits."""
+        fields = [self.host, self.array, self.target_name, self.accounts]
+        return _encode_word(_SHIM_PREFIX, zlib.compress(encode_json(fields)))  # the names repeat each other
+
+    @classmethod
+    def decode(cls, text: str) -> "ShimToken":
+        """Parse a token, ignoring case and white space. Raises UserError, which does not repeat the token."""
+        word = "".join(text.lower().split())
+        with suppress(ValueError, zlib.error):
+            data = _decode_word(_SHIM_PREFIX, word)
+            if _encode_word(_SHIM_PREFIX, data) == word:  # verifies the prefix and the checksum
+                fields = zlib.decompressobj().decompress(data, MAX_SHIM_TOKEN_BYTES)
+                return cls(*decode_json(tuple[str, Address, str, tuple[tuple[str, str], ...]], fields))
+        raise UserError(
+            _describe_invalid(word, _SHIM_PREFIX),
+            fix=f"run pairvol host add IQN at an array, and copy the whole word that starts with {_SHIM_PREFIX}",
+        )
 
 
 def renewal_hint(issuer: str, peer: str) -> str:
@@ -158,6 +193,15 @@ def renewal_hint(issuer: str, peer: str) -> str:
 def certificate_fingerprint(der: bytes) -> bytes:
     """Return the truncated SHA-256 of a certificate. Forging it takes a second preimage of 128 bits."""
     return sha256(der).digest()[:_FINGERPRINT_BYTES]
+
+
+def _describe_invalid(word: str, prefix: str) -> str:
+    """Return the problem of a ``word`` that is not a valid token of the kind that has ``prefix``."""
+    expected = _KINDS[prefix]
+    found = _KINDS.get(word[: len(prefix)], expected)
+    if found != expected:
+        return f"this is a {found} token, not a {expected} token"
+    return f"the {expected} token is mistyped or incomplete"
 
 
 def _encode_word(prefix: str, data: bytes) -> str:

@@ -20,13 +20,14 @@ requests or gives up ownership of the quorum volume. SET COPY RATE takes the rat
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum, IntFlag
+from hashlib import sha256
 from typing import TypeAlias
 
 import construct as c
 
 from storage_model.errors import CheckCondition
 from storage_model.formats import decode_json, encode_json
-from storage_model.nexus import MAX_NAME_BYTES, ITNexus, is_valid_name_length
+from storage_model.nexus import MAX_NAME_BYTES, ITNexus, is_valid_name_length, normalise_name
 from storage_model.options.sizes import MAX_SIZE_BYTES, MINIMUM_COPY_RATE
 from storage_model.pair.states import FenceLevel, Side
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -38,6 +39,8 @@ ADMIN_INITIATOR_NAME = "iqn.2026-11.org.pairvol:admin"
 """The initiator name of the CLI."""
 SHIM_INITIATOR_NAME = "iqn.2026-11.org.pairvol:{}.pairvol-shim"
 """The initiator name of a shim's control session, as a format string for the shim's name."""
+SHIM_LOGIN_KEY = "X-org.pairvol.Shim"
+"""The declarative login key (RFC 7143 §13.22) with which a host's shim adds its own name to each relayed login."""
 
 
 class PairIn(IntEnum):
@@ -291,6 +294,17 @@ def _bad_parameter(field_pointer: int) -> CheckCondition:
         field_pointer=field_pointer,
         in_parameter_list=True,
     )
+
+
+def name_shim(host: str) -> str:
+    """Return the initiator name of the shim that belongs to the initiator ``host``.
+
+    It has the end of the host's name for readers, and a digest of the whole name, which may be too long to include.
+    """
+    name = normalise_name(host)
+    label = name.rpartition(":")[2][-32:]
+    digest = sha256(name.encode()).hexdigest()[:12]
+    return SHIM_INITIATOR_NAME.format(f"{label}.{digest}")
 
 
 def is_shim_name(initiator_name: str) -> bool:

@@ -278,6 +278,11 @@ class PairStatus:
             return f"{self.state.label}, {'' if self.protection is Protection.PROTECTED else 'not '}protected"
         return self.state.label
 
+    def is_owned_here_by(self, initiator_name: str) -> bool:
+        """Return True if that host owns the quorum disk at the reporting array. Ownership survives a new login."""
+        is_here = self.owner_serial == self.serial
+        return is_here and self.owner is not None and self.owner.initiator_name == initiator_name
+
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""
         owner = self.owner or ITNexus("", bytes(6), 0)

@@ -22,6 +22,8 @@ class Service:
     """A system service. Its unit, its user and its directory in /var/lib all have the ``name``."""
 
     name: str
+    has_state: bool = True
+    """False if the service needs neither the directory nor a permanent user."""
 
     @property
     def state_dir(self) -> Path:
@@ -31,13 +33,13 @@ class Service:
         text = f"install, enable and start the service {self.name}; needs root"
         parser.add_argument("--systemd", action="store_true", help=text)
 
-    def check(self, state_dir: str | Path) -> None:
+    def check(self, state_dir: str | Path | None = None) -> None:
         """Raise UserError if the service cannot run, or not on ``state_dir``. Call this before any change."""
         if not Path("/run/systemd/system").is_dir():  # as in sd_booted(3)
             raise UserError("--systemd: systemd does not run on this machine", fix="omit the option")
         if os.geteuid() != 0:
             raise UserError("--systemd needs root", fix="repeat the command with sudo, or omit the option")
-        if Path(os.path.abspath(state_dir)) != self.state_dir:
+        if state_dir is not None and Path(os.path.abspath(state_dir)) != self.state_dir:
             raise UserError(
                 f"--systemd: the service keeps its state in {self.state_dir}, not in {state_dir}",
                 fix="omit --state-dir, and unset PAIRVOL_STATE_DIR",
@@ -49,14 +51,18 @@ class Service:
                     fix=f"run sudo scripts/install in the source directory, and then use {INSTALLED_COMMAND}",
                 )
 
-    def start(self) -> None:
-        """Install, enable and start the unit, and wait until it is ready. A running one continues. Raises UserError."""
+    def start(self, *, should_restart: bool = False) -> None:
+        """Install, enable and start the unit, and wait until it is ready. Raises UserError.
+
+        A running service continues, unless ``should_restart``.
+        """
         unit = f"{self.name}.service"
-        _run("install", "-D", "--mode=644", "/dev/stdin", str(INSTALLED_UNITS / unit), stdin=_render(UNITS / unit))
-        _run("systemd-sysusers", "--inline", f'u {self.name} - "{unit}" {self.state_dir}')
+        install_file(INSTALLED_UNITS / unit, _render(UNITS / unit))
+        if self.has_state:
+            _run("systemd-sysusers", "--inline", f'u {self.name} - "{unit}" {self.state_dir}')
         _run("systemctl", "enable", "--quiet", unit)  # this also reloads the units
         try:
-            _run("systemctl", "start", unit)
+            _run("systemctl", "restart" if should_restart else "start", unit)
         except UserError:
             _run("systemctl", "stop", unit)  # its restarts would hold the state directory against a corrected command
             log = _run("journalctl", "--boot", "--lines=1", "--output=cat", f"--identifier={self.name}")
@@ -66,7 +72,16 @@ class Service:
             ) from None
 
 
-ARRAY_SERVICE, WITNESS_SERVICE = Service("pairvol"), Service("pairvol-witness")
+ARRAY_SERVICE = Service("pairvol")
+WITNESS_SERVICE = Service("pairvol-witness")
+SHIM_SERVICE = Service("pairvol-shim", has_state=False)
+
+
+def install_file(path: Path, text: str, mode: int = 0o644) -> bool:
+    """Write a system file and create its directories. Return True if the text has changed. Raises UserError."""
+    has_changed = not path.is_file() or path.read_bytes() != text.encode()
+    _run("install", "-D", f"--mode={mode:o}", "/dev/stdin", str(path), stdin=text)
+    return has_changed
 
 
 def _is_public(path: Path) -> bool:

@@ -148,12 +148,20 @@ class AccessConfig(ChapConfig, frozen=True, kw_only=True):
     array."""
     near: Annotated[bool | None, FILE_ONLY] = None
     """Whether these hosts are at this array's site. ALUA then directs them to it for active/active volumes."""
+    shim: Annotated[bool, FILE_ONLY] = False
+    """Whether the initiator can reserve an active/passive [quorum disk](quorum-disk.md) only through its own shim,
+    which the rule then admits too. `pairvol host add` sets it."""
 
     def check(self) -> None:
         if self.luns is not None and self.volumes is not None:
             raise UserError(
                 f"{self.origin.label('volumes')} cannot be combined with {self.origin.spell('luns')}",
                 fix="remove one of them",
+            )
+        if self.shim and not set(self.initiator).isdisjoint("*?["):
+            raise UserError(
+                f"{self.origin.label('shim')} cannot be combined with the pattern {self.initiator!r}",
+                fix="add each host with pairvol host add",
             )
         super().check()
 

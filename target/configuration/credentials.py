@@ -16,6 +16,7 @@ from storage_model.errors import UserError, did_you_mean, fix_for_file
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
 from storage_model.process.secret_files import check_private_key, read_secret
+from storage_model.protocol.pair_cdb import name_shim
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.monitoring import WebConfig
@@ -57,7 +58,8 @@ def load_access_rules(
 def _build_lun_mask(config: AccessConfig, luns: Mapping[str, int]) -> LunMask:
     visible = config.luns if config.volumes is None else [luns[name] for name in config.volumes if name in luns]
     role = Role.ADMIN if config.admin else Role.HOST
-    return LunMask(None if visible is None else frozenset(visible), config.read_only, config.near, role)
+    shim = name_shim(config.initiator) if config.shim else ""
+    return LunMask(None if visible is None else frozenset(visible), config.read_only, config.near, role, shim)
 
 
 def _warn_about_rule(config: AccessConfig, luns: Mapping[str, int]) -> None:

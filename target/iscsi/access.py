@@ -31,6 +31,11 @@ class AccessRule:
     chap: ChapAccount | None = None
     mutual: ChapAccount | None = None
 
+    @property
+    def shim(self) -> str:
+        """The initiator name of the host's own shim, which logs in under this rule too, or ""."""
+        return "" if self.mask is None else self.mask.shim
+
     def matches(self, name: str, address: IPv4Address | IPv6Address | None) -> bool:
         return self.matches_address(address) and self.matches_name(name)
 
@@ -38,7 +43,8 @@ class AccessRule:
         return not self.addresses or any(address is not None and address in network for network in self.addresses)
 
     def matches_name(self, name: str) -> bool:
-        return fnmatchcase(normalise_name(name), normalise_name(self.initiator))
+        name = normalise_name(name)
+        return fnmatchcase(name, normalise_name(self.initiator)) or (bool(name) and name == self.shim)
 
     def revokes_access(self, old: "AccessRule", luns: Collection[int]) -> bool:
         """Return True if an initiator admitted under the rule ``old`` loses access under this rule.

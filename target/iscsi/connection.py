@@ -175,7 +175,7 @@ class Connection:
     @property
     def mask(self) -> LunMask | None:
         """The initiator's LUN mask, or None if it has full access to all LUNs."""
-        return self._login.rule.mask
+        return self._login.mask
 
     def recheck_access(self, luns: Collection[int]) -> bool:
         """Apply the current access rules. Return False if they revoke access that the initiator had."""

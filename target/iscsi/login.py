@@ -14,6 +14,7 @@ from typing import Any
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import ITNexus, is_valid_name_length
+from storage_model.protocol.pair_cdb import SHIM_LOGIN_KEY
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, LoginStatus, Opcode, Stage
 from storage_model.standards.iscsi_stream import RawPdu
@@ -36,6 +37,7 @@ from target.iscsi.chap import TargetChap
 from target.iscsi.events import ConnectionEnded, Limits, LoginCompleted, LoginRedirected, TargetDescription
 from target.iscsi.outgoing import SendQueue
 from target.iscsi.session import SessionParameters
+from target.scsi.unit.lun_mask import LunMask
 
 MAX_RECV_DATA_SEGMENT_LENGTH = 262144
 _NEXT_STAGES = (Stage.LOGIN_OPERATIONAL_NEGOTIATION, Stage.FULL_FEATURE_PHASE)
@@ -122,6 +124,7 @@ class LoginNegotiation:
         self.rule = ALLOW_ALL
         self._access = access or AccessControl()
         self._peer_host = peer_host
+        self._shim = ""  # the initiator name of the shim that relays this login, if it has declared one
         self._chap: TargetChap | None = None  # set once AuthMethod=CHAP is negotiated
         self._target = target
         self._limits = limits
@@ -182,6 +185,12 @@ class LoginNegotiation:
     def nexus(self) -> ITNexus | None:
         """The I_T nexus of the session that the login opens; None for a discovery session."""
         return None if self.is_discovery else ITNexus(self.initiator_name, self.isid, self._target.tpgt)
+
+    @property
+    def mask(self) -> LunMask | None:
+        """The access rights of the session, or None if it has full access to all LUNs."""
+        mask = self.rule.mask
+        return replace(mask, is_relayed=True) if mask is not None and self._shim else mask
 
     def set_redirection(self, address: str) -> None:
         """Redirect this login to ``host:port``, whatever the setting of its portal group."""
@@ -304,6 +313,12 @@ class LoginNegotiation:
         rule = self._find_rule()
         if rule is None:
             raise RemoteProtocolError("no access rule for this initiator", LoginStatus.AUTHORIZATION_FAILURE)
+        self._shim = pairs.pop(SHIM_LOGIN_KEY, "")
+        if self._shim and not self.is_discovery and self._shim != rule.shim:
+            raise RemoteProtocolError(
+                "the login came through the shim of another host; start the shim with this host's token",
+                LoginStatus.AUTHORIZATION_FAILURE,
+            )
         self.rule = rule
 
     @property

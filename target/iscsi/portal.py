@@ -19,6 +19,7 @@ from storage_model.process.connection_limits import ConnectionLimits, PortalLimi
 from storage_model.process.locations import short_socket_path
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import listen
+from storage_model.protocol.pair_cdb import is_shim_name
 from target.checks.scsi import Disk, FindDisk
 from target.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl, AccessRule
@@ -352,14 +353,20 @@ class IscsiPortal:
         connection = self.find_session(nexus)
         return connection is not None and await connection.confirm_alive()
 
-    def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
-        """Return True if ``other`` is logged in from the address of ``nexus``, or has no session but could open one."""
-        connection, others = self.find_session(nexus), self.find_session(other)
-        if connection is None:
+    def is_shim_of(self, shim: ITNexus, host: ITNexus) -> bool:
+        """Return True if the session ``shim`` may arbitrate for ``host``, whose own session may have ended.
+
+        A host's own shim serves no other host, and no other shim serves that host. Under other access rules, a shim
+        serves the hosts that log in from its address.
+        """
+        shim_session = self.find_session(shim)
+        if shim_session is None or not is_shim_name(shim.initiator_name):
             return False
-        if others is None:
-            return self.access.find_rule(other.initiator_name, connection.host) is not None
-        return others.host == connection.host
+        host_session = self.find_session(host)
+        if host_session is not None and host_session.host != shim_session.host:
+            return False
+        rule = self.access.find_rule(host.initiator_name, shim_session.host)
+        return rule is not None and rule.shim == shim_session.mask.shim
 
     def find_session(self, nexus: ITNexus) -> PortalConnection | None:
         return self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))

@@ -6,7 +6,7 @@ They change the hosts of the catalog, also while the peer is not connected.
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_network
@@ -26,15 +26,17 @@ from storage_model.management.hosts import (
     HostPaths,
     HostRemoveRequest,
     HostRemoveResult,
+    HostShim,
     HostVolume,
     ListedHost,
     SiteHosts,
 )
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.nexus import normalise_name
-from storage_model.options.address import peer_address
+from storage_model.options.address import peer_address, split_address
 from storage_model.options.secret import make_secret
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.options.token import ShimToken
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from target.configuration.access import MAX_RULES, check_chap_user, parse_network
 from target.configuration.config import check_iqn
 from target.events.history import select_events
@@ -82,11 +84,13 @@ class _HostRequest(Request, frozen=True):
 
 
 def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
-    """Return the sessions of hosts and shims, by initiator name."""
+    """Return the sessions of hosts, and of shims that have their own access rule, by initiator name."""
     sessions: dict[str, list[PortalConnection]] = {}
     for connection in context.array.portal.logged_in:
         nexus = connection.nexus
-        if nexus is not None and connection.local_user is None and nexus.initiator_name != ADMIN_INITIATOR_NAME:
+        if nexus is None or connection.local_user is not None:
+            continue
+        if nexus.initiator_name not in (ADMIN_INITIATOR_NAME, connection.mask.shim):
             sessions.setdefault(nexus.initiator_name, []).append(connection)
     return sessions
 
@@ -96,7 +100,11 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
     config, units, logged_in = context.reloader.config, context.array.units, tuple(sorted(list_sessions(context)))
     check_rules_can_change(config)
     known = (volume for volume in config.volumes if volume.lun in units and volume.backup is None)
-    volumes = tuple(HostVolume(each.name, each.lun, units[each.lun].identity.linux_wwid) for each in known)
+    passive = {pair.volume for pair in config.pairs if not pair.is_stretched}
+    volumes = tuple(
+        HostVolume(each.name, each.lun, units[each.lun].identity.linux_wwid, each.quorum and each.name in passive)
+        for each in known
+    )
     paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)
     pairs = {pair.volume: _PairName(pair.name, pair.group) for pair in config.pairs}
     return _SiteFacts(config.serial, paths, pairs, len(config.access), logged_in)
@@ -165,6 +173,8 @@ def _check_name(text: str) -> str:
         name = check_iqn(normalise_name(text[:1024]), "IQN")
     except UserError as error:
         raise error.followed_by("on a Linux host, it is in /etc/iscsi/initiatorname.iscsi") from None
+    if is_shim_name(name):
+        raise UserError(f"{name} is the name of a shim", fix="add its host instead, which also admits the shim")
     if name in (ADMIN_INITIATOR_NAME, NOBODY):
         raise UserError(f"{name} is reserved", fix="use the name in the host's /etc/iscsi/initiatorname.iscsi")
     return name
@@ -265,7 +275,10 @@ def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, 
             hosts[_check_name(other)] = Host(everything)
             plan += Plan((f"give {other}, which is logged in, all volumes without CHAP",))
         except UserError:
-            text = f"{other!r} is locked out, because it has no [[access]] rule and is not an iSCSI name"
+            if is_shim_name(other):
+                text = f"the shim {other} is locked out until it is restarted with a token from pairvol host add"
+            else:
+                text = f"{other!r} is locked out, because it has no [[access]] rule and is not an iSCSI name"
             plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
     return hosts, plan
 
@@ -279,6 +292,28 @@ def _check_hosts(catalog: Catalog, added_count: int, sites: Sequence[_SiteFacts]
         raise UserError("a CHAP secret cannot also be a mutual CHAP secret", fix="give the host another one")
 
 
+def _select_paths(catalog: Catalog, host: Host, site: _SiteFacts) -> HostPaths:
+    granted = set(catalog.list_host_volumes(host, site.serial))
+    return replace(site.paths, volumes=tuple(each for each in site.paths.volumes if each.name in granted))
+
+
+def _plan_shim(context: Context, name: str, host: Host, paths: Mapping[str, HostPaths]) -> HostShim | None:
+    """Return the shim that the host needs, if any. ``paths`` has the connected sites by serial. Raises UserError."""
+    disks = [volume.name for site in paths.values() for volume in site.volumes if volume.needs_shim]
+    if not disks or host.is_read_only:
+        return None
+    if not host.near:
+        raise UserError(
+            f"volume {disks[0]} is a quorum disk, which the host reserves through a shim at its own site",
+            fix=f"add --near {context.site} or --near {context.array.config.peer_site_name}",
+        )
+    if (site := paths.get(host.near)) is None:
+        return None
+    accounts = tuple((each.user, each.secret) for each in (host.chap, host.mutual) if each is not None)
+    token = ShimToken(name, split_address(site.portals[0].address), site.target, accounts)
+    return HostShim(token.encode(), site.site)
+
+
 @handles(HOST_ADD)
 async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
     """Create or extend a host, and return what it needs to log in."""
@@ -290,19 +325,25 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         host = _merge_settings(context, catalog.hosts.get(name), name, request)
         added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
         host = replace(host, mappings=host.mappings | added)
+        paths = {site.serial: _select_paths(catalog, host, site) for site in sites}
+        shim = _plan_shim(context, name, host, paths)
         bystanders, plan = _keep_bystanders(sites, name)
         hosts = {**bystanders, name: host}
         _check_hosts(catalog.with_hosts(hosts), len(hosts.keys() - catalog.hosts.keys()), sites)
         await context.present(await _plan_host(change, sites, name, host) + plan)
         await change.commit_hosts(hosts)
-    paths = []
-    for site in sites:
-        granted = set(catalog.list_host_volumes(host, site.serial))
-        paths.append(replace(site.paths, volumes=tuple(each for each in site.paths.volumes if each.name in granted)))
     near = context.array.sites.of(host.near) if host.near else None
-    accounts = host.chap, host.mutual
     return HostAddResult(
-        name, near, host.is_read_only, host.addresses, *accounts, tuple(paths), tuple(bystanders), change.absent_site
+        name,
+        near,
+        host.is_read_only,
+        host.addresses,
+        host.chap,
+        host.mutual,
+        tuple(paths.values()),
+        tuple(bystanders),
+        change.absent_site,
+        shim,
     )
 
 

@@ -13,7 +13,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
@@ -206,6 +206,7 @@ def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:
     nexuses = [each.nexus for each in array.portal.logged_in if each.nexus and each.origin != context.origin]
     hosts = {each.initiator_name for each in nexuses if not luns.isdisjoint(array.server.visible_units(each))}
     hosts.update(host for lun in luns for host in array.list_initiators(lun))
+    hosts = {host for host in hosts if not is_shim_name(host)}  # a shim caches no data
     lost = {each.initiator_name for unit in units for each in array.server.lun_identities.list_lost_users(unit)}
     return _Hosts(
         tuple(f"{host} at {context.site}" for host in sorted(hosts - {ADMIN_INITIATOR_NAME})),

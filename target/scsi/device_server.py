@@ -170,8 +170,11 @@ class DeviceServer:
     def permits(self, nexus: ITNexus, privilege: Privilege) -> bool:
         return self._masks.get(nexus, NO_RULES).permits(privilege)
 
-    def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
-        return any(transport.is_same_host(nexus, other) for transport in self.transports)
+    def is_shim_of(self, shim: ITNexus, host: ITNexus) -> bool:
+        return any(transport.is_shim_of(shim, host) for transport in self.transports)
+
+    def bypasses_shim(self, nexus: ITNexus) -> bool:
+        return self._masks.get(nexus, NO_RULES).bypasses_shim
 
     def is_local_host(self, nexus: ITNexus) -> bool | None:
         """Return whether the host of the nexus is at this array's site, or None if that is not configured."""

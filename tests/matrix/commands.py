@@ -393,7 +393,7 @@ INVOCATIONS = [
     _at_vault("backup-rotate", "backup vault --rotate", expect=_expect_token, follow_up="backup add db {token}"),
     Invocation(
         "host-add",
-        "host add iqn.2026-11.org.example:new --volume db --no-chap",
+        "host add iqn.2026-11.org.example:new --volume db --near berlin --no-chap",
         _is_mapped_to_new_host,
         needed_in=("healthy", "peer-down"),
     ),

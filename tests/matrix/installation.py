@@ -195,8 +195,9 @@ class Installation:
             await self.must(berlin, f"volume add db {VOLUME_BYTES} --lun 0 --file {file} {options}")
         await self.must(berlin, f"volume add other {VOLUME_BYTES} --lun 1 --active-active")
         await self.must(berlin, f"host add {self.backup_host.iqn} --no-chap")
+        near = "--near berlin" if self.kind is Kind.QUORUM else ""
         for volume in (self.db, self.other):
-            await self.must(berlin, f"host add {volume.host.iqn} --volume {volume.name} --no-chap")
+            await self.must(berlin, f"host add {volume.host.iqn} --volume {volume.name} --no-chap {near}")
             path = await volume.host.find_path(berlin, volume.lun)
             assert path is not None, f"the host does not see {volume.name}"
             volume.wwid = path.wwid

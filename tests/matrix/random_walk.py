@@ -216,7 +216,7 @@ class _Walk:
     async def _add_and_remove(self) -> None:
         name, host = f"v{self._number}", self._installation.new_host.iqn
         await self._run(f"volume add {name} 1M --active-active --group other")
-        await self._run(f"host add {host} --volume {name} --no-chap")
+        await self._run(f"host add {host} --volume {name} --no-chap --near berlin")
         await self._run(f"host remove {host}")
         await self._run(f"volume remove {name} --erase")
 

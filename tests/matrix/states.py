@@ -415,7 +415,7 @@ class HostDead(State):
     async def enter(self) -> None:
         installation, dead = self.installation, Host("dead")
         berlin = installation.sites.berlin
-        await installation.must(berlin, f"host add {dead.iqn} --volume db --no-chap")
+        await installation.must(berlin, f"host add {dead.iqn} --volume db --no-chap --near berlin")
         outcome = await dead.reserve(berlin, installation.db.lun)
         dead.disconnect([berlin])
         assert outcome == GOOD, f"PERSISTENT RESERVE OUT: {outcome}"

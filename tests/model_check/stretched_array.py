@@ -275,8 +275,8 @@ class StretchedArray(ArrayMachine):
     def probe_nexus(self, nexus: ITNexus) -> None:
         """Do nothing, because sessions end only by events of the scope."""
 
-    def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
-        return nexus == other
+    def is_shim_of(self, shim: ITNexus, host: ITNexus) -> bool:
+        return False
 
     async def ping_nexus(self, nexus: ITNexus) -> bool:
         """Return True if the host still uses this path. On a full link, the caller may resume much later."""

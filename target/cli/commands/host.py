@@ -2,10 +2,12 @@
 
 import argparse
 import shlex
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from initiator_shim.chap_arguments import load_account
+from initiator_shim.config import DEFAULT_LISTEN
 from storage_model.errors import UserError
 from storage_model.management.catalog import Account
 from storage_model.management.hosts import (
@@ -19,6 +21,7 @@ from storage_model.management.hosts import (
     HostPaths,
     HostRemoveResult,
     ListedHost,
+    Portal,
 )
 from target.cli.array_view import format_table
 from target.cli.client import Call, array_command, choosing_command
@@ -47,9 +50,12 @@ _ADD_EPILOG = """\
 Run this on the machine of either array. Repeating it prints the same secret, adds volumes, and keeps every setting that
 is not given. --group adds the volumes that the group has now.
 
+A host that gets an active/passive quorum disk needs --near. The output then also has the command that starts its shim.
+
 To move a host from another target, give its existing account with --chap-user and --chap-secret-file.
 """
 _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
+_START_SHIM = "pairvol shim --systemd {}"
 _RESCAN = "iscsiadm -m session --rescan"
 _LIST_HEADER = ("HOST", "SITE", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
 
@@ -77,7 +83,7 @@ def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--group", dest="groups", action="append", default=[], metavar="GROUP", help="add this group's volumes"
     )
-    parser.add_argument("--near", metavar="SITE", help="the host's own site, whose paths it then prefers")
+    parser.add_argument("--near", metavar="SITE", help="the host's own site, whose paths it prefers and its shim uses")
     parser.add_argument(
         "--address",
         dest="addresses",
@@ -141,21 +147,60 @@ def _format_settings(host: HostAddResult) -> list[str]:
 
 def _format_added(host: HostAddResult) -> str:
     """Return the settings, and the whole setup of a Linux host."""
-    lines = [*_format_settings(host), "", "# On the host, add this to /etc/multipath.conf:", MULTIPATH_CONF]
-    lines += ["", "# Then set up multipath, as root. Without these commands, the host has no failover:"]
-    lines += [*_format_wwids(host), "multipathd reconfigure", "", "# Then log in:"]
+    lines = _format_settings(host)
+    if _needs_multipath(host):
+        lines += ["", "# On the host, add this to /etc/multipath.conf:", MULTIPATH_CONF]
+        lines += ["", "# Then set up multipath, as root. Without these commands, the host has no failover:"]
+        lines += [*_format_wwids(host), "multipathd reconfigure"]
+    if host.shim:
+        lines += [
+            "",
+            "# Install pairvol on the host, and start its shim, as root. The token is as secret as a password:",
+        ]
+        lines += [_START_SHIM.format(host.shim.token), "", f"# Then log in, to {host.shim.site} through the shim:"]
+    else:
+        lines += ["", "# Then log in:"]
     settings = {"node.startup": "automatic"} | (_list_chap_settings(host) if host.chap else {})
-    for site in host.sites:  # without discovery, which may require another account
+    for site in _list_logins(host):  # without discovery, which may require another account
         node = _format_node(site)
         lines += [f"{node} -p {shlex.quote(f'{portal.address},{portal.tag}')} -o new" for portal in site.portals]
         lines += [*_format_updates(site, settings), f"{node} --login"]
     if any(site.logged_in for site in host.sites):
         lines += ["", "# The host is already logged in. To find new volumes, rescan:", _RESCAN]
-    return "\n".join(lines)
+    return "\n".join([*lines, *_format_quorum_devices(host)])
+
+
+def _needs_multipath(host: HostAddResult) -> bool:
+    """Return False if the host has a shim, and no volumes except its quorum disks."""
+    return host.shim is None or not all(volume.needs_shim for site in host.sites for volume in site.volumes)
+
+
+def _list_logins(host: HostAddResult) -> list[HostPaths]:
+    """Return the sites and portals at which the host logs in. A shim replaces the first portal of its site."""
+    logins = []
+    for site in host.sites:
+        portals = site.portals if _needs_multipath(host) else ()
+        if host.shim and host.shim.site == site.site:
+            portals = (Portal(str(DEFAULT_LISTEN), site.portals[0].tag), *portals[1:])
+        if portals:
+            logins.append(replace(site, portals=portals))
+    return logins
+
+
+def _format_quorum_devices(host: HostAddResult) -> list[str]:
+    """Return the name that udev gives to the path of each quorum disk through the shim."""
+    lines = []
+    for site in (each for each in host.sites if host.shim and host.shim.site == each.site):
+        for volume in (each for each in site.volumes if each.needs_shim):
+            lines += ["", f"# The host can reserve the quorum disk {volume.name} only through its shim, at:"]
+            lines.append(f"# /dev/disk/by-path/ip-{DEFAULT_LISTEN}-iscsi-{site.target}-lun-{volume.lun}")
+    return lines
 
 
 def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
     """Return the settings, and only those commands for a Linux host that the options in ``args`` make necessary."""
+    if host.shim and (args.near or args.volumes or args.groups or args.read_only is False):
+        return _format_added(host)  # the host may not have its shim yet
     lines = _format_settings(host)
     if args.new_secret or args.host_chap_file or args.host_mutual_file or (args.chap, args.mutual) != (None, None):
         settings = _list_chap_settings(host)
@@ -164,7 +209,10 @@ def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
         if args.new_secret:
             lines.append("Existing sessions stay logged in, but each login or reconnect now needs the new secret.")
         lines += ["", "# On the host, change the account, as root:"]
-        lines += [line for site in host.sites for line in _format_updates(site, settings)]
+        lines += [line for site in _list_logins(host) for line in _format_updates(site, settings)]
+        if host.shim:
+            lines += ["", "# Then restart the shim with the new account. First move the cluster's resources away:"]
+            lines.append(_START_SHIM.format(host.shim.token))
         if sites := [site for site in host.sites if site.logged_in]:
             lines += ["", "# Then log in again, one site at a time. First unmount volumes that only that site serves:"]
             lines += [f"{_format_node(site)} --{verb}" for site in sites for verb in ("logout", "login")]
@@ -175,8 +223,11 @@ def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
 
 
 def _format_wwids(host: HostAddResult) -> list[str]:
-    """Return the commands that list the volumes. With its default settings, multipath makes maps for no others."""
-    wwids = dict.fromkeys(volume.wwid for site in host.sites for volume in site.volumes)
+    """Return the commands that list the volumes. With its default settings, multipath makes maps for no others.
+
+    An active/passive quorum disk gets no map, because only its path through the shim can reserve it.
+    """
+    wwids = dict.fromkeys(volume.wwid for site in host.sites for volume in site.volumes if not volume.needs_shim)
     return [f"multipath -a {wwid}" for wwid in wwids]
 
 

@@ -4,29 +4,49 @@ import argparse
 import asyncio
 import re
 import socket
+from dataclasses import replace
+from pathlib import Path
 
 from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
-from initiator_shim.config import ShimConfig, parse_address
-from initiator_shim.service import run
+from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, DEFAULT_LISTEN, ShimConfig, parse_address
+from initiator_shim.service import run, serve_shim
 from storage_model import checksum
+from storage_model.errors import UserError
+from storage_model.options.address import ISCSI_PORT, Address
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag, broker_from_arguments
+from storage_model.options.secret import SecretSource
+from storage_model.options.token import MAX_SHIM_TOKEN_BYTES, ShimToken
+from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging
 from storage_model.process.standard_streams import non_blocking_streams
 from target.cli.command import LocalCommand
+from target.cli.systemd import SHIM_SERVICE, install_file
+
+_LOCAL_ARRAY = Address("127.0.0.1", ISCSI_PORT)
+_SERVICE_TOKEN = Path("/etc/pairvol/shim.token")
+_SERVICE_SETTINGS = Path("/etc/systemd/system/pairvol-shim.service.d/10-token.conf")
 
 _EPILOG = """\
+pairvol host add prints this command with its token, and the login through the shim. An array with hand-written access
+rules needs no token, but --array and any CHAP options.
+
 Point the host's iSCSI initiator at --listen instead of the array. All commands pass through unchanged, except that a
 RESERVE of a quorum volume is arbitrated between the two arrays: at most one host across both sites gets GOOD, and
 all others get RESERVATION CONFLICT.
 
-exit status: 0 after SIGINT or SIGTERM; 2 for invalid arguments, or if the array is unreachable at startup
+exit status: 0 after SIGINT or SIGTERM; 2 for invalid arguments, or if the array is unreachable or refuses the shim
 """
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("token", nargs="?", metavar="TOKEN", help="this host's token, from pairvol host add")
+    parser.add_argument(
+        "--token-file", metavar="FILE", help="read the token from this file, to keep it out of the process list"
+    )
+    SHIM_SERVICE.add_option(parser)
     parser.add_argument(
         "--listen",
-        default="127.0.0.1:3261",
+        default=str(DEFAULT_LISTEN),
         metavar="HOST:PORT",
         help="address on which to accept the host's initiator (default %(default)s; port 0 picks a free port)",
     )
@@ -36,12 +56,12 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         help="address to return in discovery and redirects, for NAT and containers (default: the local address)",
     )
     parser.add_argument(
-        "--array", default="127.0.0.1:3260", metavar="HOST:PORT", help="the array's portal (default %(default)s)"
+        "--array", metavar="HOST:PORT", help=f"the array's portal (default: that of the token, or {_LOCAL_ARRAY})"
     )
     parser.add_argument(
         "--deadline",
         type=float,
-        default=3.0,
+        default=DEFAULT_DEADLINE_SECONDS,
         metavar="SECONDS",
         help="time limit for arbitrating a RESERVE, after which it fails with RESERVATION CONFLICT"
         " (default %(default)s; keep it below the "
@@ -55,7 +75,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         "--name",
         default=re.sub(r"[^0-9A-Za-z.-]", "-", socket.gethostname()) or "host",
         metavar="NAME",
-        help="node name, used in MQTT topics and in the shim's initiator name (default: the host name)",
+        help="node name in MQTT topics and, without a token, in the shim's initiator name (default: the host name)",
     )
     add_chap_arguments(parser)
     parser.add_argument("--quiet", action="store_true", help="log only warnings and errors")
@@ -63,15 +83,78 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def build_configuration(args: argparse.Namespace) -> ShimConfig:
     """Return the configuration for the parsed arguments. Raises UserError."""
-    broker = broker_from_arguments(vars(args))
-    listen, array = parse_address(args.listen, "--listen"), parse_address(args.array, "--array")
-    advertise = None if args.advertise is None else parse_address(args.advertise, "--advertise")
-    return ShimConfig(listen, array, args.deadline, args.name, broker, load_chap_credentials(args), advertise)
+    token = _read_token(args)
+    chap = load_chap_credentials(args)
+    if token is None:
+        base = ShimConfig(DEFAULT_LISTEN, _LOCAL_ARRAY, args.deadline, args.name, chap=chap)
+    elif chap is None:
+        base = ShimConfig.from_token(token)
+    else:
+        raise UserError("--chap-user cannot be combined with a token, which has the account", fix="omit the option")
+    return replace(
+        base,
+        listen=parse_address(args.listen, "--listen"),
+        array=base.array if args.array is None else parse_address(args.array, "--array"),
+        advertise=None if args.advertise is None else parse_address(args.advertise, "--advertise"),
+        deadline=args.deadline,
+        name=args.name,
+        broker=broker_from_arguments(vars(args)),
+    )
+
+
+def _read_token(args: argparse.Namespace) -> ShimToken | None:
+    if args.token_file is None:
+        return None if args.token is None else ShimToken.decode(args.token)
+    if args.token is not None:
+        raise UserError("--token-file cannot be combined with TOKEN", fix="omit one of them")
+    source = SecretSource(args.token_file, key_label="--token-file", separator=" ")
+    return ShimToken.decode(read_secret_file(source, MAX_SHIM_TOKEN_BYTES).decode(errors="replace"))
+
+
+def _install_service(config: ShimConfig, *, is_quiet: bool) -> None:
+    """Run the shim as a system service. A running one is restarted only if its settings change. Raises UserError."""
+    if config.token is None:
+        raise UserError("--systemd requires a token", fix="pairvol host add IQN at an array prints the whole command")
+    if config.broker is not None:
+        raise UserError(
+            "--broker cannot be combined with --systemd",
+            fix="omit it, and then add it to OPTIONS with systemctl edit pairvol-shim",
+        )
+    SHIM_SERVICE.check()
+    asyncio.run(_try_token(config))
+    has_new_token = install_file(_SERVICE_TOKEN, config.token.encode(), mode=0o600)
+    has_new_settings = install_file(_SERVICE_SETTINGS, _render_settings(config, is_quiet=is_quiet))
+    SHIM_SERVICE.start(should_restart=has_new_token or has_new_settings)
+    print(f"{SHIM_SERVICE.name}.service is running: {config.token.host} can log in at {config.listen}")
+
+
+async def _try_token(config: ShimConfig) -> None:
+    """Raise UserError if the array refuses the shim, so that a wrong token cannot replace one that works."""
+    async with serve_shim(replace(config, listen=Address(config.listen.host, 0))):
+        pass
+
+
+def _render_settings(config: ShimConfig, *, is_quiet: bool) -> str:
+    """Return the drop-in of the service. In a unit, %d is the directory of its credentials."""
+    options = f"--token-file %d/token --deadline {config.deadline:g} --name {config.name}"
+    if config.advertise is not None:
+        options += f" --advertise {config.advertise}"
+    if is_quiet:
+        options += " --quiet"
+    return (
+        "# Written by pairvol shim --systemd.\n"
+        "[Service]\n"
+        f"LoadCredential=token:{_SERVICE_TOKEN}\n"
+        f'Environment=LISTEN={config.listen} ARRAY={config.array} "SETUP={options}"\n'
+    )
 
 
 def _run(args: argparse.Namespace) -> int:
+    config = build_configuration(args)
+    if args.systemd:
+        _install_service(config, is_quiet=args.quiet)
+        return 0
     with non_blocking_streams():
-        config = build_configuration(args)
         configure_logging("warning" if args.quiet else "info")
         checksum.load()
         asyncio.run(run(config))

@@ -19,7 +19,7 @@ def render_hosts(catalog: Catalog, site: str) -> tuple[list[Document], dict[str,
     """Return the access rules of the array with the serial number ``site``, and their secret files by name."""
     rules, files = [], {}
     for name, host in catalog.hosts.items():
-        rule: Document = {"initiator": name, "volumes": catalog.list_host_volumes(host, site)}
+        rule: Document = {"initiator": name, "volumes": catalog.list_host_volumes(host, site), "shim": True}
         rule |= {"read_only": host.is_read_only, **({"near": host.near == site} if host.near else {})}
         rule |= {"addresses": list(host.addresses)} if host.addresses else {}
         for kind, account in (("chap", host.chap), ("mutual", host.mutual)):

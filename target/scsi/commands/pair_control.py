@@ -23,7 +23,6 @@ from storage_model.protocol.pair_cdb import (
     decode_copy_rate,
     decode_pair_control_in,
     encode_pair_names,
-    is_shim_name,
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -91,7 +90,7 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
 
 async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutcome:
     lu = context.lu
-    _check_permission(context, command)
+    command = _authorize(context, command)
     if lu.offline is not None and lu.pair is None:
         raise _map_refusal(Refusal.OFFLINE)
     if command.service_action in _LOCAL_ACTIONS:
@@ -137,39 +136,57 @@ async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutc
     return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
 
 
-def _check_permission(context: CommandContext, command: PairControlOut) -> None:
-    """Raise CheckCondition unless the sender's access rule allows ``command``.
+def _authorize(context: CommandContext, command: PairControlOut) -> PairControlOut:
+    """Return the command to execute for ``command``. Raises CheckCondition if the sender may not send it.
 
     Pair control ignores reservations and can overwrite the volume, so it would let a fenced host roll a volume back.
     """
     server, nexus = context.server, context.task.nexus
     if server.is_read_only(nexus):
         raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
-    if not (server.permits(nexus, Privilege.CONTROL_PAIRS) or _is_shim_arbitration(context, command)):
+    if server.permits(nexus, Privilege.CONTROL_PAIRS) or _is_shim_arbitration(context, command):
+        return command
+    if command.service_action is PairOut.SPLIT and not command.options:
+        return _authorize_split_by_owner(context, command)
+    raise _map_refusal(Refusal.NOT_ADMIN)
+
+
+def _authorize_split_by_owner(context: CommandContext, command: PairControlOut) -> PairControlOut:
+    """Let the owner of an active/passive quorum disk arm it (patent Figure 10). Raises CheckCondition for other hosts.
+
+    The returned command is bound to the current epoch, so that it cannot arm the disk after another host has won it.
+    """
+    pair = context.lu.pair
+    nexus = context.task.nexus
+    if pair is None or pair.replicates_reserve or context.server.bypasses_shim(nexus):
         raise _map_refusal(Refusal.NOT_ADMIN)
+    status = pair.status()
+    if not status.is_owned_here_by(nexus.initiator_name):
+        raise _map_refusal(Refusal.NOT_ADMIN)
+    if command.expected_epoch not in (0, status.epoch):
+        raise _map_refusal(Refusal.EPOCH_CHANGED)
+    if status.state is PairState.COPY:
+        raise _map_refusal(Refusal.COPYING)  # arming needs equal replicas
+    return replace(command, expected_epoch=status.epoch)
 
 
 def _is_shim_arbitration(context: CommandContext, command: PairControlOut) -> bool:
-    """Return True if ``command`` is a claim or a WITHDRAW that a shim sends for a host on its own machine.
+    """Return True if ``command`` is a claim or a WITHDRAW that a shim sends for its own host.
 
     A fenced host can read its shim's secret, so these commands must achieve no more than its own RESERVE and RELEASE.
     """
     server, nexus, lu = context.server, context.task.nexus, context.lu
-    if (
-        not is_shim_name(nexus.initiator_name)
-        or command.service_action not in _ARBITRATION_ACTIONS
-        or command.options
-        or not command.parameter_list_length
-    ):
+    if command.service_action not in _ARBITRATION_ACTIONS or command.options or not command.parameter_list_length:
         return False
     host = decode_claim(context.parameter_list(command.parameter_list_length))
-    if not server.is_same_host(nexus, host):
+    if not server.is_shim_of(nexus, host):
         return False
     if command.service_action is PairOut.WITHDRAW:
         return True  # a shim also withdraws if it cannot read the kind of the volume, or if its host has disconnected
     is_quorum = lu.pair is not None and lu.pair.is_quorum
     # Only the claim of a logged-in host reserves the LU, and so fails if that host is fenced.
-    return is_quorum and host in lu.unit_attentions.nexuses and not server.is_read_only(host)
+    is_logged_in = host in lu.unit_attentions.nexuses and not server.bypasses_shim(host)
+    return is_quorum and is_logged_in and not server.is_read_only(host)
 
 
 def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None:

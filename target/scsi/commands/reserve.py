@@ -65,6 +65,9 @@ async def reserve(context: CommandContext) -> TaskOutcome:
         return await replicate_reservation(
             context, lu.coordinator, PrOutRequest(task.nexus, task.tag, Scsi2Action.RESERVE)
         )
+    if _bypasses_arbitration(context):
+        lu.conflict_log.log_bypassed_shim(task.lun, task.nexus)
+        return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)
     async with lu.aptpl.lock:
         if not lu.reservation.reserve(task.nexus):
             return reservation_conflict(context)
@@ -84,6 +87,15 @@ async def release(context: CommandContext) -> TaskOutcome:
     if lu.reservation.release_conflicts(nexus):
         return reservation_conflict(context)
     lu.reservation.release(nexus)
-    if lu.pair is not None:
+    if lu.pair is not None and not _bypasses_arbitration(context):
         await lu.pair.on_release(nexus)
     return TaskOutcome()
+
+
+def _bypasses_arbitration(context: CommandContext) -> bool:
+    """Return True if the LU is a quorum disk, and the sender's shim does not relay the command.
+
+    The reservation of such a session would be local to this array, so a host at the other site could win too.
+    """
+    pair = context.lu.pair
+    return pair is not None and pair.is_quorum and context.server.bypasses_shim(context.task.nexus)

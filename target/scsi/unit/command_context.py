@@ -39,8 +39,8 @@ class ScsiTransport(Protocol):
         """Return True if the nexus has a session on this transport, and its initiator replies to a ping."""
         ...
 
-    def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
-        """Return True if ``nexus`` has a session on this transport, and ``other`` belongs to the same machine."""
+    def is_shim_of(self, shim: ITNexus, host: ITNexus) -> bool:
+        """Return True if ``shim`` has a session on this transport, and may arbitrate for ``host``."""
         ...
 
 
@@ -68,8 +68,12 @@ class CommandServer(Protocol):
         """Return True if the access rules allow the nexus the operator commands of class ``privilege``."""
         ...
 
-    def is_same_host(self, nexus: ITNexus, other: ITNexus) -> bool:
-        """Return True if ``other`` belongs to the machine from which ``nexus`` has logged in."""
+    def is_shim_of(self, shim: ITNexus, host: ITNexus) -> bool:
+        """Return True if ``shim`` is the session of a shim that may arbitrate for ``host``."""
+        ...
+
+    def bypasses_shim(self, nexus: ITNexus) -> bool:
+        """Return True if the host of the nexus has its own shim, which does not relay this session."""
         ...
 
     def is_local_host(self, nexus: ITNexus) -> bool | None:

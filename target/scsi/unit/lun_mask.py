@@ -11,7 +11,7 @@ from target.scsi.unit.logical_unit import LogicalUnit
 class Role(Enum):
     """The control over the array that an I_T nexus has, in addition to I/O."""
 
-    HOST = "admitted by an access rule without admin = true: no pair control, except for a shim's arbitration"
+    HOST = "admitted by an access rule without admin = true: no pair control, except to arbitrate a quorum disk"
     ANONYMOUS = "the array has no access rules: pair control, but no change of the configuration"
     ADMIN = "admitted by an access rule with admin = true: all commands"
 
@@ -36,6 +36,15 @@ class LunMask:
     read_only: bool = False
     is_local_host: bool | None = None
     role: Role = Role.HOST
+    shim: str = ""
+    """The initiator name of the host's own shim, or "" if the access rule leaves the choice of a shim to the host."""
+    is_relayed: bool = False
+    """True if that shim relays the session."""
+
+    @property
+    def bypasses_shim(self) -> bool:
+        """True if the host has its own shim, but that would not arbitrate a RESERVE of this session."""
+        return bool(self.shim) and not self.is_relayed
 
     @property
     def is_restrictive(self) -> bool:

@@ -52,7 +52,7 @@ def _requests_all_pages(cdb: bytes) -> bool:
 
 
 class ConflictLog:
-    """A logger for conflicts that occur only because an initiator uses a different ISID or target port.
+    """A logger for conflicts that occur only because an initiator uses a different ISID or target port, or no shim.
 
     Each nexus is logged once until the reservation changes. Hosts do lose access this way: an initiator that generates
     a new ISID at login is a new nexus (RFC 7143 §4.4.4), so its old registration does not apply.
@@ -64,15 +64,7 @@ class ConflictLog:
         self._state: tuple[ITNexus | None, PersistentReservation] | None = None
 
     def log_conflict(self, lun: int, nexus: ITNexus) -> None:
-        reservation = self._reservation
-        state = reservation.holder, reservation.persistent
-        if self._state is None or state[0] != self._state[0] or state[1] is not self._state[1]:
-            self._state = state
-            self._logged.clear()
-        if nexus in self._logged or len(self._logged) >= MAX_LOGGED_NEXUSES:
-            return
-        self._logged.add(nexus)
-        known = _find_same_initiator(reservation, nexus)
+        known = _find_same_initiator(self._reservation, nexus) if self._should_log(nexus) else None
         if known is None:
             return
         log.warning(
@@ -83,6 +75,27 @@ class ConflictLog:
             known,
             "the changed ISID" if known.isid != nexus.isid else "the different target port",
         )
+
+    def log_bypassed_shim(self, lun: int, nexus: ITNexus) -> None:
+        if self._should_log(nexus):
+            log.warning(
+                "LUN %d: RESERVATION CONFLICT for %s: a quorum disk can be reserved only through the host's shim;"
+                " pairvol host add %s prints the login",
+                lun,
+                nexus,
+                nexus.initiator_name,
+            )
+
+    def _should_log(self, nexus: ITNexus) -> bool:
+        """Return True for the first conflict of ``nexus`` since the reservation changed."""
+        state = self._reservation.holder, self._reservation.persistent
+        if self._state is None or state[0] != self._state[0] or state[1] is not self._state[1]:
+            self._state = state
+            self._logged.clear()
+        if nexus in self._logged or len(self._logged) >= MAX_LOGGED_NEXUSES:
+            return False
+        self._logged.add(nexus)
+        return True
 
 
 def _find_same_initiator(reservation: Reservation, nexus: ITNexus) -> ITNexus | None:

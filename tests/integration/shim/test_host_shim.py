@@ -1,0 +1,128 @@
+"""The shim that ``pairvol host add`` admits belongs to its host, and is that host's only way to the quorum disk."""
+
+import re
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.session_errors import LoginRefused
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.pair_client import PairRefused, send_pair_control
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
+from storage_model.pair.states import Refusal
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim, name_shim
+from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
+from tests.support.shims import GOOD, RELEASE_6, RESERVATION_CONFLICT, RESERVE_6, RESERVE_10
+
+NODE = "iqn.2026-11.org.example:node1"
+DATA_LUN = 1
+
+
+@pytest.fixture
+async def lab(tmp_path: Path) -> AsyncIterator[QuorumSites]:
+    async with quorum_sites(tmp_path) as lab:
+        yield lab
+
+
+async def assert_not_permitted(session: IscsiSession, command: PairControlOut, claim: bytes = b"") -> None:
+    command = replace(command, parameter_list_length=len(claim))
+    with pytest.raises(PairRefused) as refused:
+        await send_pair_control(session, QUORUM_LUN, command, claim, TIMEOUT_SECONDS)
+    assert refused.value.refusal is Refusal.NOT_ADMIN
+
+
+async def assert_shim_fails(pattern: str, *arguments: str) -> None:
+    result = await run_module("target", "shim", "--listen", "127.0.0.1:0", *arguments)
+    assert (result.status, result.output) == (2, "")
+    assert re.fullmatch(f"pairvol: .*{pattern}.*\n", result.error), result.error
+
+
+async def test_host_reserves_the_quorum_disk_only_through_its_shim(lab: QuorumSites) -> None:
+    await lab.run("volume add data 8M --active-passive")
+    node1 = await lab.add_host("node1", "berlin", "--volume quorum data")
+    node2 = await lab.add_host("node2", "paris", "--volume quorum --mutual")
+    for site in (lab.sites.paris, lab.sites.berlin):
+        direct = await node1.log_in(site)
+        assert [await send(direct, cdb) for cdb in (RESERVE_6, RESERVE_10)] == [RESERVATION_CONFLICT] * 2
+    assert await send(direct, RESERVE_6, lun=DATA_LUN) == GOOD
+    assert await send(direct, RELEASE_6, lun=DATA_LUN) == GOOD
+
+    relayed = await node1.log_in()
+    await lab.run("host set node1 --address 127.0.0.0/8")  # a reload must not forget which sessions are relayed
+    assert await send(direct, RESERVE_6) == RESERVATION_CONFLICT
+    assert await send(relayed, RESERVE_6) == GOOD
+    assert await send(relayed, RESERVE_6, lun=DATA_LUN) == GOOD
+    assert await send(await node2.log_in(), RESERVE_6) == RESERVATION_CONFLICT
+    assert lab.sites.paris.log.count("only through the host's shim") == 1
+
+
+async def test_shim_neither_relays_nor_claims_for_another_host_at_its_address(lab: QuorumSites) -> None:
+    node1 = await lab.add_host("node1", "berlin")
+    node2 = await lab.add_host("node2", "berlin")
+    with pytest.raises(LoginRefused, match="authorization failure"):
+        await node2.log_in(node1.shim)
+
+    assert await send(await node2.log_in(), RESERVE_6) == GOOD
+    owner = (await lab.sites.berlin.status(QUORUM_LUN)).owner
+    assert owner is not None
+    control = await replace(node1, iqn=name_shim(node1.iqn)).log_in(lab.sites.berlin)
+    for action in (PairOut.RESYNC, PairOut.WITHDRAW):
+        await assert_not_permitted(control, PairControlOut(action), encode_claim(owner))
+    with pytest.raises(LoginRefused, match="authentication failure"):
+        await replace(node1, iqn=name_shim(node2.iqn)).log_in(lab.sites.berlin)
+
+
+async def test_only_the_owner_may_split_and_only_the_quorum_disk(lab: QuorumSites) -> None:
+    node1 = await lab.add_host("node1", "berlin")
+    node2 = await lab.add_host("node2", "paris")
+    owner = await node1.log_in()
+    rival = await node2.log_in()
+    assert await send(owner, RESERVE_6) == GOOD
+    await lab.run("pair wait quorum in-sync")
+
+    split = PairControlOut(PairOut.SPLIT)
+    await assert_not_permitted(rival, split)
+    await assert_not_permitted(await node1.log_in(lab.sites.berlin), split)
+    await assert_not_permitted(owner, PairControlOut(PairOut.DELETE))
+    for option in (PairOption.GROUP, PairOption.S_VOL_WRITABLE):
+        await assert_not_permitted(owner, replace(split, options=option))
+    await send_pair_control(owner, QUORUM_LUN, split, b"", TIMEOUT_SECONDS)
+    assert await send(rival, RESERVE_6) == GOOD
+    await assert_not_permitted(owner, split)
+
+
+async def test_host_add_prints_the_shim_and_the_login_through_it(lab: QuorumSites) -> None:
+    berlin = lab.sites.berlin
+    paris = lab.sites.paris
+    refused = await berlin.cli("host", "add", NODE, "--volume", "quorum")
+    assert refused.status == 2 and refused.error.endswith("add --near berlin or --near paris\n")
+    assert "shim" not in await lab.run(f"host add {NODE}-reader --volume quorum --read-only")
+
+    login = re.compile(r"-T (\S+) -p (\S+),\d+ -o new")
+    text = await lab.run(f"host add {NODE} --volume quorum --near paris")
+    (command,) = re.findall(r"^pairvol shim --systemd \w+$", text, re.MULTILINE)
+    assert login.findall(text) == [(paris.iqn, "127.0.0.1:3261")]
+    assert f"/dev/disk/by-path/ip-127.0.0.1:3261-iscsi-{paris.iqn}-lun-0" in text
+    assert "multipath" not in text
+
+    await lab.run("volume add data 8M --active-passive")
+    text = await lab.run("host set node1 --volume data")
+    assert login.findall(text) == [(berlin.iqn, f"127.0.0.1:{berlin.port}"), (paris.iqn, "127.0.0.1:3261")]
+    assert command in text and text.count("multipath -a") == 1
+
+
+async def test_refused_shim_prints_one_line_with_the_fix(lab: QuorumSites) -> None:
+    await lab.run("volume add data 8M")
+    node1 = await lab.add_host("node1", "berlin", "--volume quorum data")
+    await assert_shim_fails("mistyped or incomplete; run pairvol host add", node1.token[:-1])
+    await assert_shim_fails("a join token, not a shim token", lab.sites.berlin.settings["token"])
+    await assert_shim_fails("the token that pairvol host add prints", "--array", f"127.0.0.1:{lab.sites.berlin.port}")
+
+    (token,) = re.findall(r"shim --systemd (\w+)", await lab.run("host set node1 --new-secret"))
+    await assert_shim_fails(f"refused the token: authentication failure; pairvol host add {NODE}", node1.token)
+    await lab.run("volume remove quorum --erase")  # a running shim does not count as a user
+    await assert_shim_fails("has no active/passive quorum disk", token)
+    await lab.run("host remove node1")
+    await assert_shim_fails("refused the token: authorization failure", token)
