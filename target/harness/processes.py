@@ -10,7 +10,7 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from storage_model.errors import PairvolError
 from storage_model.formats import decode_json
@@ -66,7 +66,7 @@ class Completed(NamedTuple):
         """Return the parsed output. Raises ProcessFailed unless the exit status is 0."""
         if self.status:
             raise ProcessFailed(f"exit status {self.status}: {self.error}{self.output}")
-        return decode_json(object, self.output)
+        return decode_json(cast("type[Any]", Any), self.output)
 
 
 async def run_to_end(command: Sequence[str], timeout: float) -> Completed:
