@@ -59,5 +59,5 @@ def _check(outcome: ScsiOutcome) -> None:
     if outcome.status != ScsiStatus.GOOD:
         raise UserError(
             "this target has no management commands",
-            fix="use an array from pairvol serve, because pairvol run --two-sites and the pytest fixtures lack them",
+            fix="give -a the address or the state directory of a pairvol array",
         )

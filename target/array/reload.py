@@ -124,6 +124,10 @@ class Reloader:
             raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
         return self._drop_ins
 
+    def close(self) -> None:
+        """End the thread, without waiting for a file access that hangs."""
+        self._threads.abandon()
+
     async def wait_for_reload(self) -> None:
         """Wait for the reloads that have begun, unless they hang. Until then, the array is ahead of :attr:`config`."""
         with suppress(TimeoutError):

@@ -1,10 +1,13 @@
 """An array in a thread of the test process, with its ports and its faults. [IO]"""
 
+import subprocess
+import sys
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Self
 
 from initiator_shim.device import Device, Rewrite
@@ -15,9 +18,10 @@ from storage_model.process.loop_thread import LoopThread
 from storage_model.volume import Buffer
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
+from target.assembly.config_source import ConfigSource
+from target.assembly.running_array import running_array
 from target.checks.results import SessionRecord, Violation
 from target.checks.rules import parse_rule
-from target.configuration.config import ArrayConfig
 from target.embedded.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
@@ -33,38 +37,37 @@ class IscsiArray:
     keyword argument, and return an :class:`InjectedFault`.
     """
 
-    def __init__(self, config: ArrayConfig, *, record: bool = True, chap: Sequence[str] | None = None) -> None:
+    def __init__(self, source: ConfigSource, *, record: bool = True, chap: Sequence[str] | None = None) -> None:
         self._exit_stack = ExitStack()
         self.thread = LoopThread("iSCSI array")
         """The thread that runs the array's event loop."""
         self._exit_stack.callback(self.thread.stop)
         self._testbed = Testbed(records=record)
+        self._source = source
+        self._services = AsyncExitStack()
         self._chap = chap
         self._inspected: set[SetFault] = set()  # the faults whose hits the test has read
         self._is_closed = False
         try:
-            self.thread.run(self._start(config))
+            self.thread.run(self._start())
         except BaseException:
             self._exit_stack.close()
             raise
         self._exit_stack.callback(lambda: self.thread.run(self._stop()))
-        self.urls: tuple[str, ...] = self.ports[0].urls
-        """The URL of each volume at the first port, as ``iscsi://HOST:PORT/TARGET/LUN`` for libiscsi and QEMU."""
+        self.address = self.ports[0].address
+        """The ``host:port`` of the first port."""
 
-    async def _start(self, config: ArrayConfig) -> None:
-        self.array = Array.open(self._testbed.amend(config), self._testbed.faults, self._testbed.checks)
-        """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
-        self._testbed.attach(self.array, lambda *_: config)
-        await self.array.start()
-        try:
-            self._testbed.start()
-        except BaseException:
-            await self._stop()
-            raise
+    async def _start(self) -> None:
+        assembly = running_array(self._source, self._source.build(), self._testbed)
+        self._running = await self._services.enter_async_context(assembly)
 
     async def _stop(self) -> None:
-        await self._testbed.stop()
-        await self.array.stop()
+        await self._services.aclose()
+
+    @property
+    def array(self) -> Array:
+        """The underlying ``Array``. It is not thread-safe; use it only from :attr:`thread`."""
+        return self._running.array
 
     def call_on_close(self, callback: Callable[[], object]) -> None:
         """Release a resource together with the array."""
@@ -93,9 +96,28 @@ class IscsiArray:
         return self.urls[0]
 
     @property
-    def address(self) -> str:
-        """The ``host:port`` of the first port."""
-        return self.ports[0].address
+    def urls(self) -> tuple[str, ...]:
+        """The URL of each volume at the first port, as ``iscsi://HOST:PORT/TARGET/LUN`` for libiscsi and QEMU."""
+        luns = sorted(volume.lun for volume in self._running.reloader.config.volumes) or [0]
+        return tuple(f"iscsi://{self.address}/{self.iqn}/{lun}" for lun in luns)
+
+    @property
+    def state_dir(self) -> Path | None:
+        """The directory for ``pairvol -a``, or None if the array keeps its state in memory."""
+        return self.array.storage.state_dir
+
+    def pairvol(self, *arguments: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
+        """Run the ``pairvol`` command on this array, as in ``pairvol("health")``, and capture its output as text.
+
+        With ``check``, an exit status other than 0 raises UserError with that output. Commands that change the
+        configuration need a :attr:`state_dir`.
+        """
+        array = str(self.state_dir or f"iscsi://{self.address}/{self.iqn}")
+        command = [sys.executable, "-P", "-m", "target", "-a", array, *arguments]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)  # noqa: S603 - the test's own arguments
+        if check and done.returncode:
+            raise UserError(f"exit status {done.returncode}: {(done.stdout + done.stderr).strip()}", fix="")
+        return done
 
     @property
     def alua(self) -> str:
@@ -245,7 +267,6 @@ class IscsiArray:
     def add_volume(self, volume: str) -> "VolumeData":
         """Add a volume such as ``"1G,block=4096"`` at the lowest free LUN. Sessions get the unit attention 6/3F/0E."""
         lun = self.thread.run(self._testbed.add_volume(str(volume)))
-        self.urls = self.ports[0].urls
         return self.volume(lun)
 
     def ping(self, timeout: float = 5.0, *, host: str | None = None) -> bool:

@@ -4,6 +4,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
@@ -18,7 +19,8 @@ from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.array.fault_control.control import Testbed
 from target.array.peer import Peer
-from target.configuration.config import ArrayConfig, parse_config
+from target.assembly.config_source import ConfigSource
+from target.configuration.config import ArrayConfig
 from target.embedded.array import IscsiArray
 from target.embedded.network import Link, Witness, reserve_port
 from target.replication.control.control import PairControl
@@ -63,15 +65,14 @@ class Site(IscsiArray):
     ``urls`` address the array directly. In an :class:`ArrayPair`, ``shim_urls`` address the same LUNs through a shim.
     """
 
-    def __init__(self, name: str, config: ArrayConfig) -> None:
+    def __init__(self, name: str, source: ConfigSource) -> None:
         self.name = name
-        self._config = config
         self.is_running = False
         self.shim_urls: tuple[str, ...] = ()
-        super().__init__(config)
+        super().__init__(source)
 
-    async def _start(self, config: ArrayConfig) -> None:
-        await super()._start(config)
+    async def _start(self) -> None:
+        await super()._start()
         self.is_running = True
 
     async def _stop(self) -> None:
@@ -97,7 +98,7 @@ class Site(IscsiArray):
     def restart(self) -> None:
         """Kill the array if it is running, and start it from its files with the same URLs. Does not await the peer."""
         self.kill()
-        self.thread.run(self._start(self._config))
+        self.thread.run(self._start())
 
     def power_cut(self, seed: int | None = None) -> NoReturn:
         """Raise UserError, because the loss of unflushed writes cannot be simulated for a replicated volume."""
@@ -211,8 +212,10 @@ class _TwoSites(ABC):
             peer=self.link.address,
             peer_serial=_SERIALS["b" if site == "a" else "a"],
         )
-        config = parse_config(text + sections, str(directory / f"site-{site}.toml"))
-        return self._exit_stack.enter_context(closing(Site(site, self._configure(site, config))))
+        file = directory / f"site-{site}.toml"
+        file.write_text(text + sections)
+        source = ConfigSource(config_file=str(file), override=partial(self._configure, site))
+        return self._exit_stack.enter_context(closing(Site(site, source)))
 
     def _list_statuses(self) -> list[PairStatus]:
         """Return the status of each pair at each running site."""

@@ -11,7 +11,8 @@ from initiator_shim.device import make_credentials
 from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError, suggest_name
 from storage_model.options.address import format_address
-from target.cli.commands.serve import load_configuration
+from target.assembly.config_source import ConfigSource
+from target.cli.commands.serve import parse_array_arguments
 from target.configuration.options import describe_setting, list_volume_settings
 from target.configuration.portals import MAX_PORTAL_GROUPS
 from target.embedded.array import IscsiArray
@@ -28,6 +29,7 @@ def start_array(
     chap: Sequence[str] | None = None,
     login: Mapping[str, str | int | bool] | None = None,
     iqn: str | None = None,
+    state_dir: str | Path | None = None,
     record: bool = True,
     **unknown: Never,
 ) -> IscsiArray:
@@ -39,6 +41,7 @@ def start_array(
     - ``chap``: ``(user, secret)``, or ``(user, secret, target user, target secret)`` for mutual CHAP.
     - ``login``: the target's values for login keys, such as ``{"MaxBurstLength": 4096}``.
     - ``iqn``: the name of the target, which by default is unique.
+    - ``state_dir``: a directory for the volumes and metadata, which commands such as ``pairvol volume add`` need.
     - ``record``: False disables the history, the checks and ``power_cut``, and saves up to half of the CPU time.
     """
     if unknown:
@@ -50,11 +53,13 @@ def start_array(
     arguments += [f"--volume={volume}" for volume in _as_list(volumes)]
     arguments += [f"--login={key}={_format_login_value(value)}" for key, value in (login or {}).items()]
     arguments += ["--allow-faults", *([f"--iqn={iqn}"] if iqn else [])]
+    arguments += [f"--state-dir={state_dir}"] if state_dir else []
     with ExitStack() as files:
         chap_settings = files.enter_context(_writing_secrets(credentials))
         rules = _as_list(access) or (["initiator=*"] if credentials else [])
         arguments += [f"--access={rule}{chap_settings}" for rule in rules]
-        array = IscsiArray(load_configuration(arguments)[0], record=record, chap=chap)
+        source = ConfigSource.from_options(parse_array_arguments(arguments))
+        array = IscsiArray(source, record=record, chap=chap)
         array.call_on_close(files.pop_all().close)  # the reload of add_volume reads the secrets again
         return array
 

@@ -12,8 +12,8 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import LoginRefused, TargetNotTrusted
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
+from target.assembly.config_source import ConfigSource
 from target.cli.arguments import parse_arguments
-from target.cli.array import build_configuration
 from target.configuration.credentials import load_access_rules
 from tests.robustness.chap_array import CHAP, chap_array, secret_file
 from tests.support.chap_login import SECRET, TARGET_SECRET, TARGET_USER, USER
@@ -38,7 +38,7 @@ def read_secrets(*arguments: str) -> None:
     """Run only the part of a command that loads its secrets."""
     args = parse_arguments(arguments)
     if args.verb == "serve":
-        load_access_rules(build_configuration(args).access)
+        load_access_rules(ConfigSource.from_options(args).build().access)
     else:
         load_chap_credentials(args)
 

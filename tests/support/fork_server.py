@@ -150,7 +150,7 @@ class _ForkedProcess(asyncio.subprocess.Process):
 
 def _import_programs() -> None:
     gc.disable()
-    importlib.import_module("target.cli.array").import_deferred_modules()
+    importlib.import_module("target.assembly.running_array").import_deferred_modules()
     importlib.import_module("target.cli.main")
     importlib.import_module("target.cli.table").load_commands()
     for name in _LOADED_ON_DEMAND:

@@ -22,11 +22,11 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import SETTABLE_STATES, AccessState
 from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.reload import ConfigBuilder, Reloader
+from target.array.reload import Reloader
 from target.array.served_volume import ServedVolume
 from target.checks.results import CheckResults
 from target.configuration.config import ArrayConfig, assign_default_files
-from target.configuration.schema import Document, check_unique
+from target.configuration.schema import check_unique
 from target.configuration.volume_files import load_volume_option
 from target.configuration.volumes import MAX_VOLUMES, VolumeConfig
 from target.faults.history import RequestHistory
@@ -63,13 +63,13 @@ class Testbed:
         self._power_loss: asyncio.Task[None] | None = None  # discards the volatile state after a power cut
         self._power_return: asyncio.Task[None] | None = None
 
-    def attach(self, array: Array, build_config: ConfigBuilder, read_file: Callable[[], Document] = dict) -> None:
+    def attach(self, array: Array, reloader: Reloader) -> None:
         """Control ``array``, which was constructed with :attr:`faults` and :attr:`checks` and has not started yet.
 
-        The other arguments are those of its ``reloader``, whose reloads keep the volumes as the test has changed them.
+        Its ``reloader`` must pass each configuration through :meth:`amend`.
         """
         self.array = array
-        self.reloader = Reloader(array, lambda *sources: self.amend(build_config(*sources)), read_file)
+        self._reloader = reloader
 
     def amend(self, config: ArrayConfig) -> ArrayConfig:
         """Return ``config`` with the results of :meth:`add_volume` and :meth:`resize`."""
@@ -222,7 +222,7 @@ class Testbed:
             lun = next(lun for lun in count() if lun not in used)
             self._added_volumes.append(load_volume_option(text, lun))
             try:
-                await self.reloader.apply({})
+                await self._reloader.apply({})
             except UserError:
                 self._added_volumes.pop()
                 raise

@@ -53,10 +53,11 @@ def _add_check_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _check(args: argparse.Namespace) -> int:
-    from target.cli.array import build_configuration, parse_fault_control
+    from target.assembly.config_source import ConfigSource
+    from target.cli.array import parse_fault_control
     from target.cli.check import check_start
 
-    config = build_configuration(args)
+    config = ConfigSource.from_options(args).build()
     parse_fault_control(args, config.allow_faults)
     asyncio.run(check_start(config))
     print(f"{config.source}: configuration is valid")

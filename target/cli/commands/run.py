@@ -16,8 +16,9 @@ from storage_model.errors import UserError
 from storage_model.process.service import configure_logging
 from target.array.fault_control.control import Testbed
 from target.array.served_volume import profile_log
+from target.assembly.config_source import ConfigSource
 from target.checks.rules import MUST, Rule, parse_rule
-from target.cli.array import build_configuration, running_array
+from target.cli.array import parse_fault_control, serving
 from target.cli.command import LocalCommand
 from target.cli.commands.serve import VOLUME_SETTING_ADVICE, add_array_arguments
 from target.runtime.event_loop import new_event_loop
@@ -120,8 +121,11 @@ async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[li
         async with running_sites(options) as (pair, url):
             yield [pair.a.testbed, pair.b.testbed], url
     else:
-        async with running_array(options, build_configuration(options), hang_up=asyncio.Event()) as running:
-            yield [running.testbed], running.control_url
+        source = ConfigSource.from_options(options)
+        testbed = Testbed(records=True)
+        control = parse_fault_control(options, allows_faults=True)
+        async with serving(source, source.build(), testbed, control) as (_, url):
+            yield [testbed], url
 
 
 def _parse_tolerated(options: argparse.Namespace) -> list[Rule]:

@@ -3,7 +3,8 @@
 import argparse
 
 from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag
-from target.cli.array import build_configuration, serve
+from target.assembly.config_source import ConfigSource
+from target.cli.array import serve
 from target.cli.command import SURPLUS_WORD, LocalCommand
 from target.cli.parser import OneLineParser
 from target.configuration.config import DEFAULT_PORTAL, ArrayConfig
@@ -182,7 +183,7 @@ def parse_array_arguments(arguments: list[str]) -> argparse.Namespace:
 def load_configuration(arguments: list[str]) -> tuple[ArrayConfig, str]:
     """Return the configuration and the log level for these options of ``pairvol serve``. Raises UserError."""
     options = parse_array_arguments(arguments)
-    return build_configuration(options), options.log_level
+    return ConfigSource.from_options(options).build(), options.log_level
 
 
 COMMANDS = [

@@ -6,9 +6,8 @@ import pytest
 
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import TaskAttribute
-from target.cli.commands.serve import load_configuration
+from target.assembly.config_source import ConfigSource
 from target.cli.main import main as cli
-from target.configuration.config import ArrayConfig
 from target.scsi.unit.task import OUTCOME_UNKNOWN, ScsiTask, TaskOutcome
 from target.testing import CommandTimeout, IscsiArray, ScsiStatus, SessionLost, UnusedFaultWarning, start_array
 from tests.support.array_reload import reload_array
@@ -17,16 +16,16 @@ from tests.support.fault_commands import read, read_cdb, read_letters, write, wr
 WRITE_ATOMIC = "9c 00 0000000000000008 0000 0001 00 00"
 
 
-def load(directory: Path, *volumes: str) -> ArrayConfig:
+def load(directory: Path, *volumes: str) -> ConfigSource:
     """Return a configuration with a state directory and these volumes, which are given as inline TOML tables."""
     tables = ", ".join(f'{{size = "1M", {each}}}' for each in volumes)
     text = f'volumes = [{tables}]\n[array]\nportals = ["127.0.0.1:0"]\nstate_dir = "state"\n'
     (path := directory / "array.toml").write_text(text)
-    return load_configuration([f"--config={path}"])[0]
+    return ConfigSource(config_file=str(path))
 
 
-def reload(array: IscsiArray, config: ArrayConfig) -> None:
-    array.thread.run(reload_array(array.array, config))
+def reload(array: IscsiArray, source: ConfigSource) -> None:
+    array.thread.run(reload_array(array.array, source.build()))
 
 
 def test_command_that_is_aborted_while_held_does_not_use_up_another_fault(iscsi_array: IscsiArray) -> None:
@@ -120,5 +119,5 @@ def test_new_volume_does_not_inherit_the_faults_of_its_lun(tmp_path: Path) -> No
     with IscsiArray(load(tmp_path, 'name = "a"')) as array:
         array.busy(lun=0)
         assert read(array.device(host="a")).status is ScsiStatus.BUSY
-        reload(array, load(tmp_path, 'name = "b"'))
+        reload(array, load(tmp_path, 'name = "b", lun = 0'))
         assert read(array.device(host="b")).is_good

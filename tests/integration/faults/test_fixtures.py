@@ -95,6 +95,21 @@ async def test_array_is_usable_from_an_async_test(array: IscsiArray) -> None:
     session.close()
 
 
+def test_scratch_array_answers_commands_that_change_nothing(array: IscsiArray) -> None:
+    assert "volume1" in array.pairvol("volume", "list").stdout
+    with pytest.raises(UserError, match="exit status 2: pairvol: "):
+        array.pairvol("volume", "add", "logs", "1M")
+
+
+def test_volume_from_a_command_is_served_and_subject_to_power_cuts(tmp_path: Path) -> None:
+    with start_array(state_dir=tmp_path) as array:
+        array.pairvol("volume", "add", "logs", "1M")
+        assert array.urls[1] == array.volume(1).url
+        SCSI(array.device(lun=1), 512).write10(0, 1, b"x" * 512)
+        array.power_cut()
+        assert array.volume(1).read() == bytes(512)
+
+
 def test_array_pair_arbitrates_reserve_and_replicates_writes(tmp_path: Path) -> None:
     """Only one host wins the quorum disk, and the data volume stays writable during a link loss."""
     with closing(ArrayPair(tmp_path)) as pair:

@@ -204,6 +204,6 @@ def test_two_sites_fail_over_and_recover() -> None:
 
 
 @pytest.mark.slow
-def test_management_command_at_two_sites_names_the_limit() -> None:
+def test_management_commands_work_at_two_sites() -> None:
     done = run("run", "--two-sites", "--", sys.executable, "-m", "target", "volume", "list", command=())
-    assert (done.returncode, done.stderr.count("\n")) == (2, 1) and "run --two-sites" in done.stderr
+    assert done.returncode == 0 and "data" in done.stdout

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from target.cli.commands.serve import load_configuration
+from target.assembly.config_source import ConfigSource
+from target.cli.commands.serve import parse_array_arguments
 from target.testing import IscsiArray
 from tests.support import fast_path_session
 from tests.support.client_tools import run_tool
@@ -19,7 +20,8 @@ SMALL_PDUS = "HeaderDigest=CRC32C MaxBurstLength=4096 MaxRecvDataSegmentLength=1
 
 def start(keys: str) -> "closing[IscsiArray]":
     arguments = ["--portal", "127.0.0.1:0", "--volume", "1M,vendor=ACME,product=LUN,revision=7"]
-    return closing(IscsiArray(load_configuration([*arguments, *(f"--login={key}" for key in keys.split())])[0]))
+    options = parse_array_arguments([*arguments, *(f"--login={key}" for key in keys.split())])
+    return closing(IscsiArray(ConfigSource.from_options(options)))
 
 
 async def test_initiator_gets_the_configured_values_and_identity() -> None:

@@ -1,0 +1,140 @@
+"""The assembly of a complete array, which ``pairvol serve``, ``pairvol run`` and the fixtures all use. [IO]
+
+An ``Array`` serves hosts and replicates. This module adds the reloader, the management commands, the schedules, the
+join listener and the web UI. Signals and the tuning of the process are left to the caller.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+
+from storage_model import checksum
+from target.array.array import Array
+from target.array.fault_control.control import Testbed
+from target.array.reload import Reloader
+from target.assembly.config_source import ConfigSource
+from target.configuration.config import ArrayConfig
+from target.configuration.monitoring import WebConfig
+from target.management.context import Context
+from target.management.monitoring import fetch_peer_report
+from target.management.service import ManagementService
+from target.runtime.background_tasks import RunningTasks
+
+DEFERRED_MODULES = (
+    "target.ceph.gateway_unit",
+    "target.ceph.rbd_snapshots",
+    "target.management.catalog.reconciler",
+    "target.management.join_service",
+    "target.management.table",
+    "target.array.served_pair",
+    "target.array.snapshots.pairs",
+    "target.array.peer",
+)
+
+log = logging.getLogger("pairvol.array")
+
+
+def import_deferred_modules() -> None:
+    """Import the modules that a scratch array loads only on demand, because imports are most of its start time.
+
+    A *scratch array* has neither a configuration file nor a state directory, and is typically started for one test. It
+    never has a peer or pairs, and imports the management commands when the first one arrives, and CRC32C at the first
+    digest.
+
+    Every other array imports all of these modules before it serves hosts. A later import would block the event loop,
+    and after an in-place upgrade it would mix the code of two versions.
+    """
+    checksum.load()
+    for name in DEFERRED_MODULES:
+        import_module(name)
+
+
+@dataclass(slots=True)
+class RunningArray:
+    """An array that serves, with the reloader of its configuration."""
+
+    array: Array
+    reloader: Reloader
+    stops_gracefully: bool = False
+    """Whether initiators get a logout request when the array stops."""
+
+
+@asynccontextmanager
+async def running_array(
+    source: ConfigSource, config: ArrayConfig, testbed: Testbed | None = None
+) -> AsyncIterator[RunningArray]:
+    """Run an array and its services until the block ends. Raises UserError, VolumeError or OSError.
+
+    ``config`` is the result of ``source.build()``. Only an array that allows faults has a ``testbed``.
+    """
+    if source.config_file or config.state_dir:
+        import_deferred_modules()
+    running = _open(source, config) if testbed is None else _open_on_testbed(source, config, testbed)
+    management = ManagementService(running.array, running.reloader)
+    await running.array.start(management.handlers)
+    async with AsyncExitStack() as services:
+        services.push_async_callback(lambda: running.array.stop(gracefully=running.stops_gracefully))
+        services.callback(running.reloader.close)
+        tasks = RunningTasks()
+        services.push_async_callback(tasks.stop)
+        tasks.add(asyncio.create_task(running.reloader.reopen_late_stores()))
+        services.push_async_callback(management.stop)
+        management.start()
+        if testbed is not None:
+            services.push_async_callback(testbed.stop)
+            testbed.start()
+        await running.reloader.record_luns()
+        if management.scheduler is not None:
+            await management.scheduler.start()
+        await services.enter_async_context(_serve_joins(management, config))
+        await services.enter_async_context(_serve_web_ui(management.new_context("the web UI"), config.web))
+        yield running
+
+
+def _open(source: ConfigSource, config: ArrayConfig) -> RunningArray:
+    array = Array.open(config)
+    return RunningArray(array, Reloader(array, source.build, source.read_file))
+
+
+def _open_on_testbed(source: ConfigSource, config: ArrayConfig, testbed: Testbed) -> RunningArray:
+    """Open an array with the testbed's faults. Restarts and reloads keep the volumes as the test has changed them."""
+    array = Array.open(testbed.amend(config), testbed.faults, testbed.checks)
+    reloader = Reloader(array, lambda file, drop_ins: testbed.amend(source.build(file, drop_ins)), source.read_file)
+    testbed.attach(array, reloader)
+    return RunningArray(array, reloader)
+
+
+@asynccontextmanager
+async def _serve_joins(management: ManagementService, config: ArrayConfig) -> AsyncIterator[None]:
+    """Take part in ``pairvol join``, which needs a state directory, until the block ends. Raises UserError."""
+    if config.state_dir is None:
+        yield
+        return
+    from target.management.join_service import JoinService  # see import_deferred_modules
+
+    joins = JoinService(management.new_context)
+    try:
+        await joins.start()
+        yield
+    finally:
+        await joins.stop()
+
+
+@asynccontextmanager
+async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIterator[None]:
+    """Serve the web UI, if it is configured, until the block ends. Raises UserError."""
+    if config is None:
+        yield
+        return
+    from target.management.web.server import WebServer  # imported lazily: aiohttp is slow to import
+
+    server = WebServer(context.array, config.peer_url, partial(fetch_peer_report, context))
+    try:
+        log.info("web UI: listening at %s", await server.start(config.address))
+        yield
+    finally:
+        await server.stop()
