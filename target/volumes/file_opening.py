@@ -11,7 +11,7 @@ from pathlib import Path
 from storage_model.errors import UserError, fix_for_file
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
 from target.volumes.file_system import is_open_for_writing
-from target.volumes.path_errors import explain_open_error
+from target.volumes.path_errors import explain_open_error, explain_read_only_mode
 from target.volumes.volume_identity import read_volume_id
 
 _CONTAINERS = (
@@ -93,8 +93,8 @@ def lock_and_size(
         return check_device(descriptor, path, size_bytes, block_length)
     if not stat.S_ISREG(status.st_mode):
         raise UserError(f"volume file {path}: not a regular file", fix="name a file or a block device")
-    if not read_only and not status.st_mode & 0o222:  # honour the mode bits even when running as root
-        raise UserError(f"volume file {path}: it is read-only", fix="to serve it, make the volume write-protected")
+    if not read_only and (refusal := explain_read_only_mode(status.st_mode)):
+        raise refusal.within(f"volume file {path}")
     try:
         if should_lock:
             fcntl.flock(descriptor, (fcntl.LOCK_SH if read_only else fcntl.LOCK_EX) | fcntl.LOCK_NB)

@@ -54,6 +54,13 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
     return UserError(f"{subject}: {os.strerror(number or errno.EIO)}", fix="choose a regular file or a block device")
 
 
+def explain_read_only_mode(mode: int) -> UserError | None:
+    """Return an error if a file's mode lets no user write. It is the same for root, who could open the file."""
+    if mode & 0o222:
+        return None
+    return UserError("it is read-only", fix="to serve it, make the volume write-protected")
+
+
 def _explain_permissions(path: Path, *, is_read_only: bool) -> UserError:
     user = f"user {os.geteuid()}"
     with suppress(KeyError):
@@ -66,6 +73,9 @@ def _explain_permissions(path: Path, *, is_read_only: bool) -> UserError:
         return UserError(f"{path.parent} is read-only for the array's {user}", fix=fix)
     if is_read_only or not os.access(path, os.R_OK, effective_ids=True):
         return UserError(f"the array's {user} may not read it", fix=fix)
+    with suppress(OSError):
+        if error := explain_read_only_mode(os.stat(path).st_mode):
+            return error
     return UserError(f"it is read-only for the array's {user}", fix=f"{fix}, or make the volume write-protected")
 
 
