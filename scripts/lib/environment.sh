@@ -16,25 +16,8 @@ PAIRVOL_CACHE="${XDG_CACHE_HOME:-${HOME:-$PAIRVOL_ROOT}/.cache}/pairvol"
 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
 export PAIRVOL_ROOT PAIRVOL_VENV PATH
 
-pairvol_say() { printf 'pairvol: %s\n' "$*" >&2; }
-
-# Prints the first interpreter that is new enough, preferring one that can create virtual environments. The
-# distribution's comes first, because its profile-guided build is a quarter faster than what version managers compile.
-# Each candidate is run, because a pyenv shim can exist and still fail.
-pairvol_base_python() {
-    local candidate modules candidates=(/usr/bin/python3 python3 python3.{11..15})
-    [ -z "${PYTHON:-}" ] || candidates=("$PYTHON")
-    for modules in "ensurepip, venv, sys" sys; do
-        for candidate in "${candidates[@]}"; do
-            if "$candidate" -c "import $modules; sys.exit(sys.version_info < (3, 11))" >/dev/null 2>&1; then
-                command -v "$candidate"
-                return 0
-            fi
-        done
-    done
-    pairvol_say "no Python 3.11 or later found (tried ${candidates[*]}); set PYTHON=/path/to/it"
-    return 1
-}
+# shellcheck source=scripts/lib/bootstrap.sh
+. "$PAIRVOL_ROOT/scripts/lib/bootstrap.sh"
 
 # Each installed extra has a stamp file with this fingerprint, so that later runs do not call pip.
 pairvol_fingerprint() {
@@ -48,19 +31,12 @@ pairvol_venv_is_usable() {
     [ -z "${PYTHON:-}" ] || [ "$found" = "$("$PYTHON" -c "$describe" 2>/dev/null)" ]
 }
 
-pairvol_make_venv() {
-    local base
-    base="$(pairvol_base_python)" || return 1
-    if ! "$base" -c 'import ensurepip, venv' >/dev/null 2>&1; then
-        pairvol_say "$base cannot create a virtual environment; on Debian: sudo apt-get install python3-venv"
-        return 1
-    fi
+pairvol_replace_venv() {
     if [ -n "$(ls -A "$PAIRVOL_VENV" 2>/dev/null)" ] && [ ! -e "$PAIRVOL_VENV/pyvenv.cfg" ]; then
         pairvol_say "$PAIRVOL_VENV exists and is not a virtual environment; remove it, or set PAIRVOL_VENV"
         return 1
     fi
-    pairvol_say "creating $PAIRVOL_VENV with $base ($("$base" --version))"
-    "$base" -m venv --clear "$PAIRVOL_VENV" </dev/null >&2
+    pairvol_create_venv "$PAIRVOL_VENV" --clear
 }
 
 # pairvol_venv EXTRAS: provides an environment with the project (editable) and these extras, or fails.
@@ -77,15 +53,15 @@ pairvol_venv() {
         exec 9>"$PAIRVOL_VENV.lock"
         if command -v flock >/dev/null; then flock 9; fi
         pairvol_is_installed "$fingerprint" "$extras" && exit 0
-        pairvol_venv_is_usable || pairvol_make_venv || exit 1
+        pairvol_venv_is_usable || pairvol_replace_venv || exit 1
         pairvol_say "installing pairvol${extras:+[$extras]} into $PAIRVOL_VENV (first run only; up to a minute)"
         # The build hook adds nothing to an editable install, but pip would install all dependencies again for it.
-        HATCH_BUILD_NO_HOOKS=true "$PAIRVOL_PYTHON" -m pip install --quiet --no-compile \
-            --editable "$PAIRVOL_ROOT${extras:+[$extras]}" </dev/null >&2 9>&- || exit 1
+        HATCH_BUILD_NO_HOOKS=true pairvol_pip_install "$PAIRVOL_VENV" --no-compile \
+            --editable "$PAIRVOL_ROOT${extras:+[$extras]}" 9>&- || exit 1
         # Unlike pip, use all cores, and leave out the sources that are never loaded.
         "$PAIRVOL_PYTHON" -m compileall -qq -j 0 -x '/(mypyc?|pygments/lexers)/' "$PAIRVOL_VENV/lib" || true
         for extra in base ${extras//,/ }; do printf '%s\n' "$fingerprint" >"$PAIRVOL_VENV/.pairvol-stamp-$extra"; done
-    ) || { pairvol_say "could not set up $PAIRVOL_VENV (see above)"; return 1; }
+    ) || return 1
     pairvol_compile
 }
 
