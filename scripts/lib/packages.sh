@@ -1,5 +1,5 @@
 # The Debian packages that the system tests and benchmarks need. Source this file after environment.sh (bash).
-# Only `scripts/test --system --install` calls pairvol_install_packages; every other script only checks.
+# Only `scripts/test --system --install` and .ci/run call pairvol_install_packages; every other script only checks.
 
 # Prints one line per package: a command or file pattern that shows it is installed, its name, and its purpose.
 pairvol_package_table() {
@@ -19,7 +19,7 @@ strace strace failing flushes at the witness
 /usr/lib/python3/dist-packages/nbd.py python3-libnbd NBD volumes
 tshark tshark packet traces
 systemd-analyze systemd the service units
-debootstrap debootstrap the service units
+debootstrap debootstrap the service units, and scripts/test-debian
 prometheus prometheus metrics, alert rules and the dashboard
 mandb man-db the manual pages in the wheel
 chromium chromium the web UI

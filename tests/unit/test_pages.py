@@ -18,6 +18,7 @@ from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
 from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, draw_chart, regenerate
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
+from tests.system.minimal_debian import README_COMMANDS
 
 ARCHITECTURE, WIRE_FORMATS = page("target/README.md"), page("storage_model/README.md")
 MAX_COLUMNS = 120
@@ -78,6 +79,11 @@ def test_every_generator_is_used() -> None:
 
 def test_readme_is_short() -> None:
     assert len(page("README.md").text.splitlines()) <= 200
+
+
+def test_first_commands_of_the_readme_are_the_ones_that_ci_runs() -> None:
+    first = next(block for block in page("README.md").blocks if block.language in ("sh", "console"))
+    assert tuple(first.text.splitlines()) == README_COMMANDS
 
 
 def test_user_pages_are_one_link_from_the_readme_and_all_pages_two() -> None:

@@ -81,12 +81,18 @@ def unpacked(packages: Sequence[str], name: str) -> AbstractContextManager[Path]
 
 
 @contextmanager
-def cached(name: str, contents: Sequence[str], fetch: Callable[[Path], None]) -> Iterator[Path]:
-    """Yield the cache directory for ``contents``. If it is missing, ``fetch`` must create it atomically."""
+def cached(
+    name: str, contents: Sequence[str], fetch: Callable[[Path], None], *, is_self_contained: bool = False
+) -> Iterator[Path]:
+    """Yield the cache directory for ``contents``. If it is missing, ``fetch`` must create it atomically.
+
+    Unless it ``is_self_contained``, the directory is valid only for the packages that the host has installed now.
+    """
     cache = cache_directory(name)
     cache.mkdir(parents=True, exist_ok=True)
     wanted = " ".join(contents)
-    version = hashlib.sha256(_INSTALLED.read_bytes() + wanted.encode()).hexdigest()[:16]
+    installed = b"" if is_self_contained else _INSTALLED.read_bytes()
+    version = hashlib.sha256(installed + wanted.encode()).hexdigest()[:16]
     with (cache / f"{version}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_SH)
         home = cache / version
@@ -137,7 +143,10 @@ def with_dependencies(apt: Sequence[str], packages: Sequence[str]) -> list[str]:
 def debian_mirror() -> str:
     """Return the URL of the host's Debian mirror. Raises GuestFilesMissing."""
     chosen = ("Created-By: Packages", "Origin: Debian", "Label: Debian")
-    mirrors = run_tool("apt-get", "indextargets", "--format", "$(REPO_URI)", *chosen).split()
+    query = ("apt-get", "indextargets", "--format", "$(REPO_URI)", *chosen)
+    if not run_tool(*query).strip():  # a container image has no package lists
+        run_tool(*_APT, "update")
+    mirrors = run_tool(*query).split()
     if not mirrors:
         raise GuestFilesMissing("apt's sources name no mirror of Debian")
     return mirrors[0]

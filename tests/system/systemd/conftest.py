@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from tests.system.debian_root import debian_root
 from tests.system.linux.guest_files import GuestFilesMissing
-from tests.system.systemd.debian_root import debian_root
-from tests.system.systemd.machine import SOURCE, USER, Machine, fresh_machine
+from tests.system.systemd.machine import PACKAGES, SOURCE, USER, Machine, fresh_machine
 
 
 @pytest.fixture(scope="package")
@@ -26,7 +26,7 @@ def root(require_root: None, require_tool: Callable[[str], str], pytestconfig: p
 
     suite = os.environ.get("PAIRVOL_SYSTEMD_SUITE", "trixie")
     try:
-        with debian_root(require_tool("debootstrap"), suite, progress) as path:
+        with debian_root(require_tool("debootstrap"), suite, progress, PACKAGES) as path:
             yield path
     except GuestFilesMissing as error:
         pytest.fail(f"cannot build a root of Debian {suite}: {error}", pytrace=False)

@@ -14,15 +14,16 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
 
-from target.harness.processes import ROOT, ChildProcess
+from target.harness.processes import ChildProcess
 from target.harness.waiting import wait_until
+from tests.system.debian_root import copy_root
 
 TIMEOUT_SECONDS = 120
 INSTALL_TIMEOUT_SECONDS = 600
 USER = "alice"
 SOURCE = f"/home/{USER}/pairvol"
-_HOST_FILES = ("etc/resolv.conf", "etc/ssl/certs/ca-certificates.crt", "etc/pip.conf")
-"""The settings with which this host reaches its package mirrors."""
+PACKAGES = ("systemd", "systemd-container", "dbus", "sudo", "man-db", "bash-completion", "e2fsprogs")
+"""dbus satisfies a virtual dependency of systemd-container, which debootstrap cannot resolve by itself."""
 
 
 class Machine:
@@ -123,14 +124,8 @@ async def fresh_machine(
 def _prepare_root(template: Path, machine: Machine) -> None:
     root = machine.root
     root.parent.mkdir(exist_ok=True)
-    subprocess.run(["cp", "--archive", template, root], check=True)
+    copy_root(template, root, machine.name)
     (root / "etc/machine-id").write_text(f"{uuid.uuid4().hex}\n")
-    (root / "etc/hostname").write_text(f"{machine.name}\n")
-    (root / "etc/hosts").write_text(f"127.0.0.1 localhost {machine.name}\n")
-    for name in _HOST_FILES:
-        if Path("/", name).exists():
-            shutil.copyfile(Path("/", name), root / name)
-    shutil.copytree(ROOT, root / "source", ignore=shutil.ignore_patterns(".*", "__pycache__"))
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.harness.processes import ROOT
+from target.harness.processes import ROOT
 
 
 @pytest.fixture
