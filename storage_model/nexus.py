@@ -21,6 +21,16 @@ def normalise_name(name: str) -> str:
     return unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", name).lower())
 
 
+def is_full_name(name: str) -> bool:
+    """Return True if the normalised ``name`` starts with the type designator of an iSCSI name (RFC 7143 §4.2.7.3)."""
+    return name.startswith(("iqn.", "eui.", "naa."))
+
+
+def shorten_name(name: str) -> str:
+    """Return the part of an iSCSI name after the colon, or all of a name that has none."""
+    return name.partition(":")[2] or name
+
+
 def is_valid_name_length(name: str) -> bool:
     """Return True if the name fits ``MAX_NAME_BYTES`` both before and after normalisation.
 

@@ -1,8 +1,21 @@
 """The declarations of ``host add``, ``host set``, ``host remove`` and ``host list``."""
 
+from collections.abc import Collection
+
+from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.management.catalog import Account
 from storage_model.management.command import CommandSpec, Request
+from storage_model.nexus import normalise_name
+
+
+def expand_short_name(text: str, known: Collection[str]) -> str | None:
+    """Return the ``known`` initiator that has ``text`` after the colon, or None. Raises UserError if several do."""
+    name = normalise_name(text[:1024])
+    hosts = sorted(each for each in known if name and each.partition(":")[2] == name)
+    if len(hosts) > 1:
+        raise UserError(f"host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
+    return hosts[0] if hosts else None
 
 
 class HostAddRequest(Request, frozen=True):

@@ -15,9 +15,10 @@ from storage_model.management.exports import (
     ExportResult,
     UnexportResult,
 )
+from storage_model.management.hosts import expand_short_name
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.snapshot import SnapshotRequest
-from storage_model.nexus import normalise_name
+from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
@@ -29,7 +30,6 @@ from target.configuration.config import check_iqn
 from target.iscsi.access import ALLOW_ALL, AccessRule
 from target.management.catalog.host_drop_in import NOBODY
 from target.management.context import Context, handles, step
-from target.management.hosts import expand_short_name
 from target.management.portals import list_portals
 from target.management.snapshots import execute_at_site, list_space_needs
 from target.scsi.unit.lun_mask import NO_RULES
@@ -153,7 +153,7 @@ def _find_host(context: Context, text: str) -> str:
     name, reserved = normalise_name(text[:1024]), {ADMIN_INITIATOR_NAME, NOBODY}
     if name in reserved:
         raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
-    if name.startswith(("iqn.", "eui.", "naa.")):
+    if is_full_name(name):
         return check_iqn(name, "--host")
     in_rules = (normalise_name(rule.initiator) for rule in context.array.portal.access.rules)
     known = {each for each in in_rules if set(each).isdisjoint("*?[")} - reserved

@@ -30,9 +30,10 @@ from storage_model.management.hosts import (
     HostVolume,
     ListedHost,
     SiteHosts,
+    expand_short_name,
 )
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.nexus import normalise_name
+from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.address import peer_address, split_address
 from storage_model.options.secret import make_secret
 from storage_model.options.token import ShimToken
@@ -180,22 +181,13 @@ def _check_name(text: str) -> str:
     return name
 
 
-def expand_short_name(text: str, known: Collection[str]) -> str | None:
-    """Return the ``known`` initiator that has ``text`` after the colon, or None. Raises UserError if several do."""
-    name = normalise_name(text[:1024])
-    hosts = sorted(each for each in known if name and each.partition(":")[2] == name)
-    if len(hosts) > 1:
-        raise UserError(f"host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
-    return hosts[0] if hosts else None
-
-
 def _explain_unknown_host(text: str, known: Collection[str]) -> UserError:
     return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], known)}")
 
 
 def _check_existing_name(context: Context, text: str) -> str:
     """Like ``_check_name``, but also accept the part of an existing host's name after the colon."""
-    if not normalise_name(text[:1024]).startswith(("iqn.", "eui.", "naa.")):
+    if not is_full_name(normalise_name(text[:1024])):
         known = context.catalog.version.catalog.hosts
         if name := expand_short_name(text, known):
             log.info("host %s: selected as %r by %s", name, text, context.origin)  # for pairvol events IQN

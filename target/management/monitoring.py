@@ -10,6 +10,7 @@ from storage_model.health.report import Health, Level
 from storage_model.management.command import Request
 from storage_model.management.configuration import HEALTH
 from storage_model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
+from storage_model.nexus import is_full_name
 from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
 from target.array.array import Array
 from target.configuration.config import ArrayConfig
@@ -54,7 +55,7 @@ def _check_name_exists(context: Context, name: str) -> None:
     known = {volume.name for volume in config.volumes} | {config.site_name}
     known |= {each for pair in config.pairs for each in (pair.name, pair.group) if each}
     known |= set() if context.array.peer is None else {config.peer_site_name}
-    if name not in known and not name.startswith(("iqn.", "eui.", "naa.")):
+    if name not in known and not is_full_name(name):
         raise UnknownName(f"no event names {name[:80]}{suggest_name(name[:80], known)}", name)
 
 
