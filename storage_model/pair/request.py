@@ -318,7 +318,7 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     writes, unless ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both
     arrays would otherwise continue on old data without an error. A replica that only may be stale is accepted and keeps
     the WWID; with ``request.force``, it is treated as stale. A replica whose image is among ``request.images`` is
-    accepted too, and gets a new WWID.
+    accepted too, and gets a new WWID. For an exception, see :func:`_hands_armed_disk_to_rival`.
     """
     committed = record.basis
     if committed.empty_at == request.serial:
@@ -330,6 +330,7 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
     is_up_to_date = is_up_to_date and not restores
     if not (is_up_to_date or restores or request.force):
         raise PairRefused(Refusal.STALE)
+    keeps_wwid = is_up_to_date or (not restores and _hands_armed_disk_to_rival(record, request))
     number = next_unused_epoch(record)
     return PairEpoch(
         number,
@@ -339,13 +340,26 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
         committed.fence,
         owner=owner if request.claim is None else Owner(request.serial, request.claim),
         superseded=other_serial,
-        wwid=committed.wwid if is_up_to_date or not committed.wwid else derive_wwid(committed.wwid, number),
+        wwid=committed.wwid if keeps_wwid or not committed.wwid else derive_wwid(committed.wwid, number),
         empty_at=committed.empty_at,
         should_rebuild=committed.should_rebuild,
         size_bytes=record.required_bytes,
         is_restored=restores or record.has_restored(request.serial),
-        has_new_wwid=not is_up_to_date or committed.has_new_wwid,
+        has_new_wwid=not keeps_wwid or committed.has_new_wwid,
     )
+
+
+def _hands_armed_disk_to_rival(record: PairRecord, request: PairRequest) -> bool:
+    """Return True if a takeover replaces the owner of an armed quorum disk, and loses only that owner's writes.
+
+    The disk keeps its WWID, so that the new owner can use it without a rescan. The only host that could continue on
+    old data is the former owner, whose writes now conflict.
+    """
+    former = record.committed.owner
+    if former is None or request.claim is None or request.claim.initiator_name == former.nexus.initiator_name:
+        return False
+    is_intact = record.was_in_sync and not (record.rolled_back or record.disk_failed)
+    return record.state is PairState.PSUS and is_intact
 
 
 SWAP_VERBS = (PairVerb.SWAP_RESYNC, PairVerb.SWAP_RECOVER)
@@ -377,6 +391,8 @@ def proposed_epochs(
             if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
                 is_repair = request.is_repair and request.good_side is record.committed.source
                 pair_request = replace(pair_request, good_side=record.committed.source, is_repair=is_repair)
+        if _names_owner_of_armed_p_vol(record, pair_request):
+            record = replace(record, state=PairState.PSUE)
         try:
             values[name] = next_epoch(name, record, pair_request)
         except PairRefused as refused:
@@ -388,6 +404,12 @@ def proposed_epochs(
     if len(values) > MAX_GROUP_PAIRS:
         raise PairRefused(Refusal.BUSY, f"{len(values)} pairs; at most {MAX_GROUP_PAIRS} can change together")
     return {name: replace(value, group=group) for name, value in values.items()} if len(values) > 1 else values
+
+
+def _names_owner_of_armed_p_vol(record: PairRecord, request: PairRequest) -> bool:
+    """Return True for the only takeover that a split P-VOL needs: it accepts writes, but no host can win it alone."""
+    names_owner = request.verb is PairVerb.TAKEOVER and request.claim is not None
+    return names_owner and record.state is PairState.PSUS and record.committed.p_serial == request.serial
 
 
 def _is_copy_interrupted(record: PairRecord) -> bool:
