@@ -28,6 +28,7 @@ from initiator_shim.pair_control.takeover import (
     TakeoverMethod,
     TakeoverPlan,
     TakeoverResult,
+    find_claim,
     plan_takeover,
     takeover_exit_code,
 )
@@ -289,7 +290,7 @@ async def take_over(
     plans: list[tuple[PairUnit, TakeoverPlan]] = []
     for unit in units:
         try:
-            plans.append((unit, plan_takeover(unit.status, force=force)))
+            plans.append((unit, plan_takeover(unit.status, force=force, owner=owner)))
         except TakeoverImpossible as error:
             return {unit.status.pair_name: report.fail(unit.status.pair_name, error.exit_code, str(error))}
     group = _common_group_name(units)
@@ -329,7 +330,7 @@ async def _take_over_pair(
     if plan.method is TakeoverMethod.FORCE:
         options = PairOption.FORCE if incomplete else PairOption.NONE
         exit_code = await _send_takeover_step(
-            executor, unit, PairControlOut(PairOut.TAKEOVER, options), timeout, report, owner
+            executor, unit, PairControlOut(PairOut.TAKEOVER, options), timeout, report, find_claim(unit.status, owner)
         )
         if not exit_code:
             _warn_of_data_loss(report, unit.status)
@@ -360,7 +361,8 @@ async def _take_over_group(
 
     The command is a forced takeover if any pair needs one, and otherwise a swap resync (from PSUS or PAIR). Pairs that
     need no takeover are skipped. The array omits a stretched pair that is still joining the group, so a pair whose
-    epoch has not changed is then taken over by itself. Returns the exit status of each pair by name.
+    epoch has not changed is then taken over by itself. So is a further quorum disk, because a command has only one
+    claim. Returns the exit status of each pair by name.
     """
     results = {unit.status.pair_name: int(plan.result) for unit, plan in plans}
     pending = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
@@ -372,15 +374,18 @@ async def _take_over_group(
     options = PairOption.GROUP | (PairOption.FORCE if incomplete and forced else PairOption.NONE)
     command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
     addressed = (quorum or [unit for unit, _ in pending])[0]
-    claim = owner if forced and quorum else None
+    claim = find_claim(addressed.status, owner) if forced else None
     if exit_code := await _send_takeover_step(executor, addressed, command, timeout, report, claim, name=group):
         return results | {unit.status.pair_name: exit_code for unit, _ in pending}
     for unit, plan in pending:
         status = unit.status
-        if status.is_stretched and (await report_pair_status(executor, unit.lun, timeout)).epoch == status.epoch:
+        needs_claim = forced and unit is not addressed and find_claim(status, owner) is not None
+        if status.is_stretched or needs_claim:
+            unit = replace(unit, status=await report_pair_status(executor, unit.lun, timeout))
+        if needs_claim or (status.is_stretched and unit.status.epoch == status.epoch):
             if wait_for_restore is not None:
                 await wait_for_restore()
-            exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=None)
+            exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=owner)
             results[status.pair_name] = exit_code or plan.result
         elif forced:
             _warn_of_data_loss(report, status)

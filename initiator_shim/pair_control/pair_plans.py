@@ -11,6 +11,7 @@ from initiator_shim.pair_control.takeover import TakeoverMethod
 from storage_model.health.report import list_names
 from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -84,6 +85,15 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
         else:
             actions.append(f"restore the resync image of {name}, with a new WWID")
     return Plan(tuple(actions), tuple(losses))
+
+
+def plan_new_owner(status: PairStatus, owner: ITNexus) -> Plan:
+    """Return the effects of a takeover that gives a quorum disk to ``owner``."""
+    plan = Plan((f"make {owner.initiator_name} the owner of {status.pair_name}",))
+    if status.local_owner not in ("", owner.initiator_name):
+        text = f"host {status.local_owner} loses the quorum disk {status.volume_name}"
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+    return plan
 
 
 def _plan_swap(status: PairStatus, new_p_vol: _Replica, old_p_vol: _Replica) -> Plan:

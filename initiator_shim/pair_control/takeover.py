@@ -10,8 +10,12 @@ from enum import Enum, IntEnum
 
 from initiator_shim.pair_control.exit_codes import EX_CMDRJE, EX_INVSTP, EX_VOLCRE, EX_VOLCUR, refusal_exit_code
 from initiator_shim.pair_control.hints import refusal_hint
+from storage_model.nexus import ITNexus
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
+
+ANY_ISID = bytes(6)
+"""The ISID of an owner that is named without a session. The first session of that host inherits the ownership."""
 
 
 class TakeoverResult(IntEnum):
@@ -67,8 +71,22 @@ class TakeoverImpossible(Exception):
         self.exit_code = exit_code
 
 
-def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
-    """Plan the takeover of one pair. ``force`` allows a forced takeover. Raises TakeoverImpossible."""
+def find_claim(status: PairStatus, owner: ITNexus | None) -> ITNexus | None:
+    """Return the claim with which a forced takeover gives the pair to ``owner``, or None if it needs none.
+
+    A host that already owns the disk keeps its session, unless ``owner`` names another one.
+    """
+    if owner is None or not status.is_won_by_claim:
+        return None
+    is_unchanged = status.is_owned_here_by(owner.initiator_name) and (owner.isid == ANY_ISID or owner == status.owner)
+    return None if is_unchanged and StatusFlag.IN_DOUBT not in status.flags else owner
+
+
+def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = None) -> TakeoverPlan:
+    """Plan the takeover of one pair. Raises TakeoverImpossible.
+
+    ``force`` allows a forced takeover, which gives an active/passive quorum disk to ``owner``.
+    """
     linked, peer = bool(status.flags & StatusFlag.LINK_UP), status.sites.peer
     needs_force = f"{peer} is unreachable; if it is lost, take over with --force, which may lose its latest writes"
     if status.host_service is HostService.OFFLINE:
@@ -81,7 +99,8 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
         return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)  # an earlier takeover has started that restore
     # A stretched P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
     is_blocked = status.state is PairState.PSUE and status.host_service is HostService.NONE
-    stopped = not linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags)
+    has_new_owner = find_claim(status, owner) is not None
+    stopped = not linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags or has_new_owner)
     if status.role is PairRole.P_VOL and not stopped:
         if status.state is not PairState.PSUE or status.fence is FenceLevel.NEVER:
             return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)
@@ -98,15 +117,15 @@ def plan_takeover(status: PairStatus, *, force: bool) -> TakeoverPlan:
         return TakeoverPlan(
             TakeoverMethod.FORCE, TakeoverResult.SVOL if status.role is PairRole.S_VOL else TakeoverResult.PVOL_PSUE
         )
+    if status.state in (PairState.PAIR, PairState.PSUS) and status.owner is not None and not status.is_stretched:
+        raise TakeoverImpossible(
+            EX_INVSTP,
+            f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at {status.sites.of(status.owner_serial)}:"
+            f" the primary moves when a host of {status.sites.of(status.serial)} wins a RESERVE",
+        )
     if status.state is PairState.PSUS:
         return TakeoverPlan(TakeoverMethod.SWAP, TakeoverResult.SWAP)
     if status.state is PairState.PAIR:
-        if status.owner is not None and not status.is_stretched:  # the split would succeed, but not the swap
-            raise TakeoverImpossible(
-                EX_INVSTP,
-                f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at {status.sites.of(status.owner_serial)}:"
-                f" the primary moves when a host of {status.sites.of(status.serial)} wins a RESERVE",
-            )
         # A failover-ready pair swaps in PAIR. A split would leave it without an arbiter.
         method = TakeoverMethod.SWAP if status.arbiter else TakeoverMethod.SPLIT_AND_SWAP
         return TakeoverPlan(method, TakeoverResult.SWAP)

@@ -7,7 +7,8 @@ from storage_model.health.facts import Service, SiteFacts
 from storage_model.health.headline import add_headline, find_start
 from storage_model.health.host_findings import check_hosts
 from storage_model.health.pair_findings import check_pair, check_protection
-from storage_model.health.report import Finding, Health, Kind, SiteSummary, VolumeSummary, list_names
+from storage_model.health.quorum_findings import check_group_member, check_quorum_disk
+from storage_model.health.report import QUORUM_DISK, Finding, Health, Kind, SiteSummary, VolumeSummary, list_names
 from storage_model.health.schedule_findings import check_missing_backups, check_schedules, summarize_schedules
 from storage_model.health.service_findings import check_disks, check_service
 from storage_model.health.site_findings import (
@@ -64,7 +65,12 @@ def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, P
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
     named = [replace(status, site=local.site, peer_site=link.peer_site) for status in pairs.values()]
     pairs = dict(zip(pairs, mark_shared_names(named), strict=True))
-    return [VolumeView(local, each, pairs.get(each.pair), link, remote.get(each.pair)) for each in local.volumes]
+    views = [VolumeView(local, each, pairs.get(each.pair), link, remote.get(each.pair)) for each in local.volumes]
+    disks = {view.status.group_name: view for view in views if view.status and view.status.is_won_by_claim}
+    for position, view in enumerate(views):
+        if view.status is not None and view.status.group_name in disks:
+            views[position] = replace(view, quorum_disk=disks[view.status.group_name])
+    return views
 
 
 def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
@@ -74,6 +80,8 @@ def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
 def _check_volume(view: VolumeView) -> Iterator[Finding]:
     for check in (check_service, check_disks, check_pair, check_protection, check_dropped_image):
         yield from check(view)
+    yield from check_quorum_disk(view)
+    yield from check_group_member(view)
 
 
 def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
@@ -141,12 +149,14 @@ def _summarize_volume(view: VolumeView) -> VolumeSummary:
         volume.name,
         volume.lun,
         status.size_bytes,
-        "quorum disk" if view.has(StatusFlag.QUORUM) else kind,
+        QUORUM_DISK if view.has(StatusFlag.QUORUM) else kind,
         volume.pair,
         status.group_name,
         (volume.service, view.peer_service),
         _describe_state(view, status),
         {PairRole.P_VOL: view.site, PairRole.S_VOL: view.peer}.get(status.role, ""),
+        owner="" if status.owner is None else status.owner.initiator_name,
+        owner_site="" if status.owner is None else status.sites.of(status.owner_serial),
     )
 
 

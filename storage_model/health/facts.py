@@ -60,6 +60,40 @@ class VolumeVerb(StrEnum):
     REMOVE = "remove"
 
 
+def _is_pattern(initiator: str) -> bool:
+    return "*" in initiator or "?" in initiator or "[" in initiator
+
+
+class QuorumHost(Message, frozen=True):
+    """An initiator that may write an active/passive quorum disk at one site. ``name`` may be a shell pattern."""
+
+    name: str
+    is_near: bool | None = None
+    """Whether the host is at this site, or None if that is not configured."""
+    needs_shim: bool = False
+    """True if the host can reserve the disk only through its own shim, which uses the array of the host's site."""
+    is_shim_connected: bool = False
+    is_logged_in: bool = False
+    is_relayed: bool = False
+    """True if its own shim relays one of its sessions."""
+
+    @property
+    def is_pattern(self) -> bool:
+        return _is_pattern(self.name)
+
+    @property
+    def can_own(self) -> bool:
+        """True if the host's RESERVE can be arbitrated at this site."""
+        return bool(self.is_near) or not self.needs_shim
+
+
+def list_candidates(hosts: Collection[QuorumHost]) -> list[str]:
+    """Return the names of the hosts that a takeover can make the owner, starting with those that are running."""
+    candidates = [host for host in hosts if host.can_own and not host.is_pattern]
+    candidates.sort(key=lambda host: (not host.is_logged_in, not host.is_shim_connected))
+    return [host.name for host in candidates]
+
+
 class VolumeFacts(Message, frozen=True):
     """One volume. ``pair`` is the name of its pair, or "" if none is configured."""
 
@@ -103,6 +137,9 @@ class VolumeFacts(Message, frozen=True):
     """The backup whose recovery points the volume stores, at a vault."""
     missing_backup: str = ""
     """The volume's group or else its name, if it ``needs_backup`` and has none."""
+    quorum_hosts: tuple[QuorumHost, ...] = ()
+    has_registrations: bool = False
+    """True for an active/passive quorum disk that has persistent registrations."""
 
 
 class AccessFacts(Message, frozen=True):
@@ -115,7 +152,7 @@ class AccessFacts(Message, frozen=True):
 
     @property
     def is_pattern(self) -> bool:
-        return "*" in self.initiator or "?" in self.initiator or "[" in self.initiator
+        return _is_pattern(self.initiator)
 
 
 class GreetingFacts(Message, frozen=True):
@@ -300,7 +337,7 @@ class SiteFacts(Message, frozen=True):
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
         witness = replace(self.witness, reason="", endpoints=())
-        without_hosts = (replace(each, hosts=(), single_site_hosts=()) for each in volumes)
+        without_hosts = (replace(each, hosts=(), single_site_hosts=(), quorum_hosts=()) for each in volumes)
         visible = tuple(
             replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")
             for each in without_hosts

@@ -12,6 +12,8 @@ from storage_model.health.facts import CertificateFacts, FileSystemFacts, Servic
 from storage_model.management.backup import ScheduleStatus
 
 MAX_LISTED_NAMES = 4
+QUORUM_DISK = "quorum disk"
+"""The ``kind`` in the summary of a quorum disk, in either mode."""
 
 
 class Level(StrEnum):
@@ -71,6 +73,9 @@ class Kind(StrEnum):
     WITNESS_ENDPOINT = "witness_endpoint"
     NOT_PROTECTED = "not_protected"
     ONLY_REPLICA = "only_replica"
+    QUORUM_BLOCKED = "quorum_blocked"
+    GROUP_DIVIDED = "group_divided"
+    SHIM_MISSING = "shim_missing"
     HOST_NOT_ADMITTED = "host_not_admitted"
     HOST_AT_ONE_SITE = "host_at_one_site"
     STALE_LUN_MAPPING = "stale_lun_mapping"
@@ -169,6 +174,9 @@ class VolumeSummary(Message, frozen=True):
     """The site of the primary replica, according to this array."""
     used_bytes: int | None = None
     """The space that the volume occupies at this site. Only the report of the array has it."""
+    owner: str = ""
+    """The initiator name of the host that owns the quorum disk, according to this array."""
+    owner_site: str = ""
 
 
 class ScheduleSummary(Message, frozen=True):

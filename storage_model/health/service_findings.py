@@ -1,10 +1,12 @@
 """The findings on the service that hosts get from a volume, and on its disks."""
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterator, Sequence
 
 from storage_model.health.facts import CauseKind, DiskState, Service, VolumeFacts
-from storage_model.health.report import Finding, Fix, Kind, Level
+from storage_model.health.report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level
 from storage_model.health.volume_view import VolumeView
+from storage_model.nexus import shorten_name
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import sides_needing_force
 from storage_model.protocol.pair_status import HostService, ImageState, StatusFlag
@@ -23,15 +25,17 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
     """Yield a finding for each site that does not serve the volume although it should."""
     volume, peer_service = view.volume, view.peer_service
     if volume.service in _REFUSALS:
-        yield _report_refusal(view, view.site, volume, Level.NO_SERVICE, *_suggest_takeover(view))
-    elif volume.service is Service.STANDBY and _is_peer_missing(view):
+        yield _report_refusal(
+            view, view.site, volume, Level.NO_SERVICE, *suggest_takeover(view, _list_next_owners(view))
+        )
+    elif volume.service is Service.STANDBY and view.is_peer_missing:
         assert view.status is not None
         is_readable = view.status.host_service is not HostService.NONE
         yield view.report(
             Kind.NOT_SERVED,
             f"{_REFUSALS[Service.READ_ONLY if is_readable else Service.REFUSED]} at {view.site}",
             _add_risk(view, "this is the secondary"),
-            *_suggest_takeover(view),
+            *suggest_takeover(view, _list_next_owners(view)),
             site=view.site,
             since=view.status.suspended_at or None,
             level=Level.AT_RISK if is_readable and not view.link.is_up else Level.NO_SERVICE,
@@ -39,11 +43,6 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
     if view.remote is not None and peer_service in _REFUSALS:
         level = Level.AT_RISK if volume.service is Service.READ_WRITE else Level.NO_SERVICE
         yield _report_refusal(view, view.peer, view.remote, level)
-
-
-def _is_peer_missing(view: VolumeView) -> bool:
-    """Return True if the link is down, or the peer does not have the pair, for example because it is offline."""
-    return not view.link.is_up or view.volume.pair in view.link.pairs_only_here
 
 
 def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
@@ -92,22 +91,48 @@ def _add_risk(view: VolumeView, cause: str) -> str:
     return f"{cause}; {risk}" if cause else risk
 
 
-def _suggest_takeover(view: VolumeView) -> tuple[Fix, ...]:
-    status = view.status
-    if status is None or status.role is PairRole.SMPL or not _is_peer_missing(view):
+def _list_next_owners(view: VolumeView) -> list[str]:
+    """Return the choices for the owner of the group's quorum disk. An owner at this site keeps the disk."""
+    disk = view.quorum_disk
+    if disk is None or disk.status is None:
+        return []
+    candidates = disk.list_candidates()
+    return [disk.status.local_owner] if disk.status.local_owner in candidates else candidates
+
+
+def suggest_takeover(view: VolumeView, owners: Sequence[str], premise: str = "") -> tuple[Fix, ...]:
+    """Return the forced takeover of the volume's group, if one can help, with each of ``owners`` as an alternative.
+
+    ``premise`` is a further condition for a change of the quorum disk's owner.
+    """
+    takeover = _find_takeover(view)
+    if takeover is None:
         return ()
+    if not owners:
+        return (takeover,)
+    condition = f"{takeover.condition}, and {premise}" if premise else takeover.condition
+    return tuple(
+        Fix(f"{condition}, to continue on {shorten_name(name)}", f"{takeover.command} --owner {shlex.quote(name)}")
+        for name in owners[:MAX_LISTED_NAMES]
+    )
+
+
+def _find_takeover(view: VolumeView) -> Fix | None:
+    status = view.status
+    if status is None or status.role is PairRole.SMPL or not view.is_peer_missing:
+        return None
     if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
-        return ()  # a takeover is not needed, or would be wrong
+        return None  # a takeover is not needed, or would be wrong
     command = f"pairvol pair takeover {status.group_name or status.pair_name} --force"
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
     image = None if status.image is None else status.image.state
     if image is ImageState.RESTORABLE:
-        return (Fix(f"{condition}, and you accept the older data of the resync image", command),)
+        return Fix(f"{condition}, and you accept the older data of the resync image", command)
     if image in (ImageState.RESTORING, ImageState.RESTORE_FAILED):
-        return ()  # the takeover has happened
-    if _is_known_bad(view):
-        return (Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete"),)
-    return (Fix(condition, command),)
+        return None  # the takeover has happened
+    if _is_known_bad(view) or (view.quorum_disk is not None and _is_known_bad(view.quorum_disk)):
+        return Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete")
+    return Fix(condition, command)
 
 
 def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from storage_model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts
+from storage_model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts, list_candidates
 from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -22,6 +22,8 @@ class VolumeView:
     status: PairStatus | None = None
     link: LinkFacts = _NO_LINK
     remote: VolumeFacts | None = None
+    quorum_disk: "VolumeView | None" = None
+    """The active/passive quorum disk of the volume's group."""
 
     @property
     def site(self) -> str:
@@ -36,6 +38,15 @@ class VolumeView:
     def has(self, flags: StatusFlag) -> bool:
         """Return True if the pair's status has any of ``flags``."""
         return self.status is not None and bool(self.status.flags & flags)
+
+    def list_candidates(self) -> list[str]:
+        """Return the hosts that a takeover at this site can make the owner of this quorum disk."""
+        return [] if self.volume.has_registrations else list_candidates(self.volume.quorum_hosts)
+
+    @property
+    def is_peer_missing(self) -> bool:
+        """True if the link is down, or the peer does not have the pair, for example because it is offline."""
+        return not self.link.is_up or self.volume.pair in self.link.pairs_only_here
 
     @property
     def is_replicating(self) -> bool:

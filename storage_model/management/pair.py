@@ -3,6 +3,7 @@
 from typing import Literal
 
 from storage_model.formats import Message, Uint32
+from storage_model.health.facts import QuorumHost
 from storage_model.management.command import CommandSpec, Request
 from storage_model.pair.states import Side
 
@@ -20,6 +21,8 @@ class ReplicaUsage(Message, frozen=True):
     has_own_writes: bool = False
     new_wwid_sources: tuple[Side, ...] = ()
     """The resync sources with which the pair would get a new WWID."""
+    quorum_hosts: tuple[QuorumHost, ...] = ()
+    has_registrations: bool = False
 
 
 class PairUsage(Message, frozen=True):

@@ -257,9 +257,19 @@ class PairStatus:
         return f"-d {self.pair_name}" if self.is_name_shared else self.pair_name
 
     @property
+    def is_won_by_claim(self) -> bool:
+        """True for an active/passive quorum disk, whose owner is the host for which a shim's claim has committed."""
+        return StatusFlag.QUORUM in self.flags and not self.is_stretched
+
+    @property
+    def local_owner(self) -> str:
+        """The initiator name of the quorum disk's owner if that is at the reporting array; otherwise ""."""
+        return self.owner.initiator_name if self.owner is not None and self.owner_serial == self.serial else ""
+
+    @property
     def is_armed(self) -> bool:
         """True for an active/passive quorum disk that is split, which is its normal state."""
-        return self.state is PairState.PSUS and StatusFlag.QUORUM in self.flags and not self.is_stretched
+        return self.state is PairState.PSUS and self.is_won_by_claim
 
     @property
     def state_name(self) -> str:
@@ -280,8 +290,7 @@ class PairStatus:
 
     def is_owned_here_by(self, initiator_name: str) -> bool:
         """Return True if that host owns the quorum disk at the reporting array. Ownership survives a new login."""
-        is_here = self.owner_serial == self.serial
-        return is_here and self.owner is not None and self.owner.initiator_name == initiator_name
+        return self.local_owner == initiator_name
 
     def encode(self) -> bytes:
         """Return the parameter data, including its leading length field."""

@@ -16,6 +16,7 @@ from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.management import JsonObject
 from target.array.health import HealthMonitor
+from target.array.quorum_hosts import list_quorum_hosts
 from target.array.remote_sites import RemoteSites
 from target.array.report import build_array_report
 from target.array.snapshots.restore import Restores
@@ -124,7 +125,8 @@ class Array:
         )
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
-        self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators)
+        list_hosts = partial(list_quorum_hosts, self.portal)
+        self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators, list_hosts)
         self._management: ManagementHandlers = NO_MANAGEMENT
         self._started_at = time.time()
         self._has_crashed = False

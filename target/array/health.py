@@ -27,6 +27,7 @@ from storage_model.health.facts import (
     EndpointFacts,
     FileSystemFacts,
     LinkFacts,
+    QuorumHost,
     Service,
     SiteFacts,
     SnapshotFacts,
@@ -205,7 +206,8 @@ def _find_export_problem(snapshots: ArraySnapshots, exports: SnapshotExports, re
 class HealthMonitor:
     """The health of the array that serves ``volumes`` and is connected to the ``remote`` sites.
 
-    ``list_initiators`` returns the names of the initiators that use a LUN.
+    ``list_initiators`` returns the names of the initiators that use a LUN, and ``list_quorum_hosts`` those that may
+    write the quorum disk at a LUN.
     """
 
     def __init__(
@@ -214,11 +216,13 @@ class HealthMonitor:
         remote: RemoteSites,
         access: AccessControl,
         list_initiators: Callable[[int], Collection[str]],
+        list_quorum_hosts: Callable[[int], tuple[QuorumHost, ...]],
     ) -> None:
         self._volumes = volumes
         self._remote = remote
         self._access = access
         self._list_initiators = list_initiators
+        self._list_quorum_hosts = list_quorum_hosts
         self._history = History()
         self._decode = lru_cache(1)(SiteFacts.decode)  # the peer's report rarely changes
         self._observe_access(0.0)  # the rules at the start are no recent change
@@ -392,6 +396,7 @@ class HealthMonitor:
         restore = self._volumes.snapshots.find_unfinished_restore(name) if unit.is_restoring else None
         serial = self._volumes.config.serial
         has_catalog_problem = any(each.subject == name_volume(name) for each in self._remote.catalog_problems)
+        is_won_by_claim = control is not None and control.replica.identity.is_won_by_claim
         return VolumeFacts(
             name,
             config.lun,
@@ -418,6 +423,8 @@ class HealthMonitor:
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
             backup=config.backup or "",
             missing_backup=self._find_missing_backup(config, control),
+            quorum_hosts=self._list_quorum_hosts(config.lun) if is_won_by_claim else (),
+            has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),
         )
 
     def _find_missing_backup(self, config: VolumeConfig, control: PairControl | None) -> str:

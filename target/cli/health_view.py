@@ -5,7 +5,16 @@ from collections.abc import Sequence
 from datetime import date, datetime
 
 from storage_model.health.facts import Service
-from storage_model.health.report import Finding, Health, Kind, Level, ScheduleSummary, SiteSummary, VolumeSummary
+from storage_model.health.report import (
+    QUORUM_DISK,
+    Finding,
+    Health,
+    Kind,
+    Level,
+    ScheduleSummary,
+    SiteSummary,
+    VolumeSummary,
+)
 from storage_model.options.sizes import format_bytes
 from target.cli.array_view import format_table
 
@@ -17,8 +26,8 @@ _MAX_SUBJECT_WIDTH = 24
 
 
 def format_health(health: Health) -> list[str]:
-    """Return the headline, one line for each finding, the suggested commands, the schedules and the snapshot space."""
-    lines = [*format_findings(health), *_format_schedules(health.schedules)]
+    """Return the headline, one line for each finding, the suggested commands, quorum disks, schedules and snapshots."""
+    lines = [*format_findings(health), *_format_quorum_disks(health.volumes), *_format_schedules(health.schedules)]
     if space := ", ".join(
         f"{_format_snapshot_space(site)} at {site.name}"
         for site in health.sites
@@ -26,6 +35,17 @@ def format_health(health: Health) -> list[str]:
     ):
         lines.append(f"Snapshots use {space}")
     return [health.format_headline(_format_time(health.since)), *(f"  {line}" for line in lines)]
+
+
+def _format_quorum_disks(volumes: Sequence[VolumeSummary]) -> list[str]:
+    lines = []
+    for disk in volumes:
+        if disk.kind == QUORUM_DISK:
+            owner = f"owned by {disk.owner} at {disk.owner_site}" if disk.owner else "no owner"
+            lines.append(f"Quorum disk {disk.name}: {disk.state}, {owner}")
+    if hidden := len(lines[MAX_LINES_PER_KIND:]):
+        lines[MAX_LINES_PER_KIND:] = [f"and {hidden} more quorum disks; see pairvol health --json"]
+    return lines
 
 
 def _format_schedules(schedules: Sequence[ScheduleSummary]) -> list[str]:

@@ -12,17 +12,23 @@ from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_control.display import PairUnit
 from initiator_shim.pair_control.exit_codes import EX_VOLCUR, OK
+from initiator_shim.pair_control.new_owner import (
+    check_needs_no_owner,
+    describe_ownerless,
+    list_disconnected_disks,
+    resolve_owner,
+)
 from initiator_shim.pair_control.operations import Reporter, find_pairs, select_changed, take_over
-from initiator_shim.pair_control.pair_plans import plan_change, plan_promotion
+from initiator_shim.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
 from initiator_shim.pair_control.progress import CopyProgress
-from initiator_shim.pair_control.takeover import TakeoverResult, plan_takeover
+from initiator_shim.pair_control.takeover import ANY_ISID, TakeoverResult, find_claim, plan_takeover
 from storage_model.errors import UserError
 from storage_model.health.report import list_names
 from storage_model.management.pair import PairUsage
 from storage_model.management.plan import Plan
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import PairControlOut
-from storage_model.protocol.pair_status import ImageState, PairStatus
+from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
 from target.cli.live_output import LiveOutput
 from target.cli.peer_pairs import PeerPairs
 from target.cli.selection import POLL_SECONDS, fetch_usage, refresh_status
@@ -57,9 +63,9 @@ async def follow_progress(
 def add_owner(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--owner",
-        metavar="IQN[,i,0xISID[,t,0xTAG]]",
-        help="with --force, for a quorum disk: the initiator that becomes the owner; if it has several sessions, add"
-        " the session's ISID and its portal group tag on this array (default 0x1); ignored for an active/active one",
+        metavar="HOST",
+        help="the host at this site that becomes the owner of an active/passive quorum disk: its IQN, or the part after"
+        " the colon. IQN,i,0xISID[,t,0xTAG] selects one of its sessions",
     )
 
 
@@ -75,30 +81,67 @@ def parse_owner(text: str | None) -> ITNexus | None:
     tag = int(match[3] or "1", 16)
     if not tag:
         raise UserError(f"--owner {text}: the portal group tag must be 1 or greater")
-    return ITNexus(match[1], bytes.fromhex(match[2] or "00" * 6), tag)
+    return ITNexus(match[1], bytes.fromhex(match[2]) if match[2] else ANY_ISID, tag)
+
+
+async def choose_owner(
+    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter
+) -> ITNexus | None:
+    """Return the host that --owner names. Raises UserError if a forced takeover needs it, or would ignore it."""
+    statuses = [unit.status for unit in units]
+    if (given := parse_owner(args.owner)) is not None:
+        return resolve_owner(given, statuses, await fetch_usage(session, units, args))
+    for disk in list_disconnected_disks(statuses):
+        if not disk.local_owner:
+            check_needs_no_owner(disk, await fetch_usage(session, units, args))
+            advice = "to name one later, repeat the takeover with --owner HOST"
+            report.note(disk.pair_name, f"warning: {describe_ownerless(disk)}; {advice}")
+    return None
+
+
+def check_incomplete(units: list[PairUnit], args: argparse.Namespace) -> None:
+    """Raise UserError if --incomplete is given for a takeover that is only a swap."""
+    if args.incomplete and all(StatusFlag.LINK_UP in unit.status.flags for unit in units):
+        problem = f"--incomplete applies only to a takeover without {units[0].status.peer_name}, which is connected"
+        raise UserError(problem, fix="omit the option, or choose the data to keep with pairvol pair resync --from SITE")
+
+
+async def add_group_members(
+    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, groups: set[str]
+) -> list[PairUnit]:
+    """Return ``units``, followed by the other pairs of ``groups``."""
+    found = await find_pairs(session, args.timeout_seconds, groups) if groups else []
+    luns = {unit.lun for unit in units}
+    return units + [each for each in found if each.status.group_name in groups and each.lun not in luns]
 
 
 async def plan_takeovers(
-    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, *, is_forced: bool, is_at_peer: bool = False
+    session: IscsiSession,
+    units: list[PairUnit],
+    args: argparse.Namespace,
+    owner: ITNexus | None,
+    *,
+    is_forced: bool,
+    is_at_peer: bool = False,
 ) -> Plan:
-    """Return the effects of making this site, or the peer, the primary. Raises TakeoverImpossible.
+    """Return the effects of making this site, or the peer, the primary. Raises TakeoverImpossible or UserError.
 
     The plan includes the other pairs of a group that the array takes over or restores only as a whole.
     """
-    if groups := {unit.status.group_name for unit in units if _moves_with_group(unit.status)}:
-        names, found = (
-            {unit.status.pair_name for unit in units},
-            await find_pairs(session, args.timeout_seconds, groups),
+    groups = {unit.status.group_name for unit in units if _moves_with_group(unit.status)}
+    units = await add_group_members(session, units, args, groups)
+    if args.single and len(units) > 1 and not _can_swap_alone(units[0].status):
+        raise UserError(
+            f"--single: group {min(groups)} changes its primary site only as a whole", fix="omit the option"
         )
-        units = units + [
-            each for each in found if each.status.group_name in groups and each.status.pair_name not in names
-        ]
     usage, plan = await fetch_usage(session, units, args), Plan()
     if is_at_peer:
         units, usage = await refresh_status(PeerPairs(session, units), units, args), PairUsage(usage.peer, usage.local)
     for status in (unit.status for unit in units):
-        method = plan_takeover(status, force=is_forced).method
+        method = plan_takeover(status, force=is_forced, owner=owner).method
         plan += plan_promotion(method, status, usage, is_incomplete=args.incomplete)
+        if claim := find_claim(status, owner):
+            plan += plan_new_owner(status, claim)
     return plan
 
 
@@ -106,11 +149,15 @@ def _moves_with_group(status: PairStatus) -> bool:
     return status.is_stretched or (status.image is not None and status.image.state.is_restore_due)
 
 
+def _can_swap_alone(status: PairStatus) -> bool:
+    return StatusFlag.LINK_UP in status.flags and not status.arbiter
+
+
 async def take_over_and_restore(
-    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter
+    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, owner: ITNexus | None, report: Reporter
 ) -> dict[str, int]:
     """Make this site the primary, wait for any restore that this starts, and return CCI's result for each pair."""
-    timeout, owner = args.timeout_seconds, parse_owner(args.owner)
+    timeout = args.timeout_seconds
     wait = partial(_wait_while_restoring, session, units, timeout, report)
     results = await take_over(
         session,

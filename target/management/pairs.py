@@ -29,6 +29,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairVerb, Side
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import HostService
+from target.array.quorum_hosts import list_quorum_hosts
 from target.management.context import Context, handles, is_link_trusted, require_second_site, require_trusted_link, step
 from target.replication.control.control import PairControl
 
@@ -51,7 +52,14 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
             is_served = control.status().host_service is not HostService.NONE
             hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ()) - {ADMIN_INITIATOR_NAME}
             sources = tuple(filter(control.replica.needs_new_wwid, (Side.P_VOL, Side.S_VOL)))
-            usage[name] = ReplicaUsage(tuple(sorted(hosts)), control.replica.has_unsynced_data, sources)
+            is_won_by_claim = control.replica.identity.is_won_by_claim
+            usage[name] = ReplicaUsage(
+                tuple(sorted(hosts)),
+                control.replica.has_unsynced_data,
+                sources,
+                quorum_hosts=list_quorum_hosts(context.array.portal, volume.unit.lun) if is_won_by_claim else (),
+                has_registrations=bool(volume.unit.reservation.persistent.registrations),
+            )
     return usage
 
 

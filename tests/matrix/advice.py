@@ -153,5 +153,10 @@ async def _list_findings(installation: Installation) -> list[tuple[str, Any]]:
             await volume.host.find_path(site, volume.lun)
     for site in installation.running_sites:
         health = await installation.query(site, "health")
-        findings += [(site.site, each) for each in health["findings"]]
+        findings += [(site.site, each) for each in health["findings"] if not _concerns_reserve(each)]
     return findings
+
+
+def _concerns_reserve(finding: dict[str, Any]) -> bool:
+    """Return True if only a host can repair ``finding``, for its RESERVE. The matrix's hosts run no cluster or shim."""
+    return finding["kind"] == "shim_missing" or any("sg_persist" in fix["command"] for fix in finding["fixes"])

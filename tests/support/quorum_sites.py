@@ -70,10 +70,10 @@ class QuorumSites:
 
 
 @asynccontextmanager
-async def quorum_sites(directory: Path) -> AsyncIterator[QuorumSites]:
-    """Run both sites. The end of the block closes all sessions and stops all shims."""
+async def quorum_sites(directory: Path, options: str = "") -> AsyncIterator[QuorumSites]:
+    """Run both sites, with further ``options`` for the disk. The end of the block stops all sessions and shims."""
     async with ManagedSites(directory, has_witness=False) as sites, AsyncExitStack() as cleanup:
         running = QuorumSites(sites, cleanup)
-        await running.run("volume add quorum 16M --active-passive --quorum")
+        await running.run(f"volume add quorum 16M --active-passive --quorum {options}")
         await running.run("pair split quorum")
         yield running

@@ -42,7 +42,10 @@ from target.cli.client import ClientCommand, Runner, add_dry_run, add_force, cal
 from target.cli.command import SURPLUS_WORD, print_error
 from target.cli.connection import SiteRule, parse_seconds
 from target.cli.pair_steps import (
+    add_group_members,
     add_owner,
+    check_incomplete,
+    choose_owner,
     follow_progress,
     parse_owner,
     plan_changes,
@@ -69,7 +72,13 @@ example:
 _TAKEOVER_EPILOG = """\
 Run this at the surviving site, once the other is certainly off. Writes that only the other site has are missing here.
 If it returns with such writes, it keeps them until you choose the data to keep with pairvol pair resync --from SITE.
-If both sites are connected, this command is the same as pairvol pair swap."""
+If both sites are connected, this command is the same as pairvol pair swap.
+
+No host can win an active/passive quorum disk without the other site, so name its owner with --owner. The disk's group
+moves with it. To change the owner while that site is still lost, repeat the command.
+
+example:
+  pairvol pair takeover cluster --force --owner node2"""
 _THROTTLE_EPILOG = """\
 The limit applies to both sites if they are connected. At each, it lasts until the array exits, or reloads a different
 copy_rate from its configuration."""
@@ -92,14 +101,20 @@ Operation = Callable[[IscsiSession, list[PairUnit], argparse.Namespace, Reporter
 """A function that acts on the selected pairs, and returns the exit status. Raises PairvolError."""
 
 
-def _on_selected(operation: Operation) -> Runner:
-    """Return a runner that also prints the volumes as they are after a successful ``operation``."""
+def _on_selected(operation: Operation, *, follows_quorum_disk: bool = False) -> Runner:
+    """Return a runner that also prints the volumes as they are after a successful ``operation``.
+
+    With ``follows_quorum_disk``, an active/passive quorum disk selects its group, whose data its owner needs.
+    """
 
     async def run(session: IscsiSession, args: argparse.Namespace) -> int:
         units = await find_selected(session, args)
+        if follows_quorum_disk and not args.single:
+            groups = {unit.status.group_name for unit in units if unit.status.is_won_by_claim}
+            units = await add_group_members(session, units, args, groups)
         exit_status = await operation(session, units, args, Reporter(args.verb.split()[-1], print_error))
         if exit_status == OK and not getattr(args, "dry_run", False):
-            await _print_volumes(session, args)
+            await _print_volumes(session, units, args)
         for line in await fetch_problems(session, units, args) if exit_status != OK else ():
             print_error(line)
         return exit_status
@@ -107,7 +122,7 @@ def _on_selected(operation: Operation) -> Runner:
     return run
 
 
-async def _print_volumes(session: IscsiSession, args: argparse.Namespace) -> None:
+async def _print_volumes(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace) -> None:
     """Print the state of the selected volumes. A resync that has nothing to copy gets a moment to end."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + _EMPTY_COPY_SECONDS
@@ -116,13 +131,14 @@ async def _print_volumes(session: IscsiSession, args: argparse.Namespace) -> Non
         is_empty = (each.status.state is PairState.COPY and not each.status.differing_bytes for each in units)
         return any(is_empty) and clock() < deadline
 
-    units = await follow_progress(session, await find_selected(session, args), args, is_ending)
+    units = await follow_progress(session, units, args, is_ending)
     if args.json:
         print(json.dumps([each.as_json() for each in (await fetch_health(session, args)).volumes], indent=2))
         return
     for status in (unit.status for unit in units):
         primary = status.sites.of(status.serial) if status.role is PairRole.P_VOL else status.peer_name
-        print(f"{status.volume_name}: {status.state_name}; the primary site is {primary}")
+        owner = "" if status.owner is None else f", and the owner is {status.owner.initiator_name}"
+        print(f"{status.volume_name}: {status.state_name}; the primary site is {primary}{owner}")
 
 
 def _add_common_arguments(parser: argparse.ArgumentParser) -> None:
@@ -167,9 +183,22 @@ def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
 
 async def _split(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter) -> int:
     command = PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE if args.writable else PairOption.NONE)
+    if args.writable:
+        for unit in units:
+            _check_can_become_writable(unit.status)
     if all(_is_split_as(unit.status, is_writable=args.writable) for unit in units):
         return print_plan(args, Plan()) if args.dry_run else OK
     return await _change(session, units, args, report, command, Plan())
+
+
+def _check_can_become_writable(status: PairStatus) -> None:
+    """Raise UserError if a split would not let hosts write to the pair's secondary."""
+    if status.is_won_by_claim:
+        problem = f"--writable does not apply to the quorum disk {status.volume_name}, which only its owner may write"
+        raise UserError(problem, fix="omit the option, or split only the other volumes")
+    if _is_split_as(status, is_writable=False):
+        problem = f"{status.volume_name} is already split without --writable"
+        raise UserError(problem, fix=f"first run pairvol pair resync {status.selector}")
 
 
 def _is_split_as(status: PairStatus, *, is_writable: bool) -> bool:
@@ -286,8 +315,10 @@ async def _promote(
     if needs_peer and lost is not None:
         fix = "see pairvol health" if is_at_peer else f"if it is lost, run pairvol pair takeover {args.name}"
         raise UserError(f"swap {args.name}: {lost.peer_name} is not connected", fix=fix)
+    check_incomplete(units, args)
+    owner = await choose_owner(session, units, args, report)
     try:
-        plan = await plan_takeovers(session, units, args, is_forced=not is_at_peer, is_at_peer=is_at_peer)
+        plan = await plan_takeovers(session, units, args, owner, is_forced=not is_at_peer, is_at_peer=is_at_peer)
     except TakeoverImpossible as error:
         return report.fail(args.name, USER_ERROR, str(error))
     if args.dry_run:
@@ -298,7 +329,10 @@ async def _promote(
     if not needs_peer and lost is None and plan.actions:
         report.note(args.name, f"{first.peer_name} is connected, so this is a swap, which loses nothing")
     plan.require_confirmation(is_forced=args.force)
-    results = await (_swap_at_peer if is_at_peer else take_over_and_restore)(session, units, args, report)
+    if is_at_peer:
+        results = await _swap_at_peer(session, units, args, report)
+    else:
+        results = await take_over_and_restore(session, units, args, owner, report)
     return OK if max(results.values()) <= TakeoverResult.PVOL_PSUE else USER_ERROR
 
 
@@ -423,7 +457,7 @@ COMMANDS = [
     ClientCommand(
         "pair swap",
         "change the primary site, as for maintenance",
-        _on_selected(partial(_promote, needs_peer=True)),
+        _on_selected(partial(_promote, needs_peer=True), follows_quorum_disk=True),
         _add_swap_arguments,
         epilog=_SWAP_EPILOG,
         sites=SiteRule.ANY,
@@ -438,7 +472,7 @@ COMMANDS = [
     ClientCommand(
         "pair takeover",
         "serve the volumes here without the other site, which is lost",
-        _on_selected(partial(_promote, needs_peer=False)),
+        _on_selected(partial(_promote, needs_peer=False), follows_quorum_disk=True),
         _add_takeover_arguments,
         lambda args: parse_owner(args.owner),
         epilog=_TAKEOVER_EPILOG,

@@ -440,6 +440,7 @@ def test_split_brain_is_reported_with_the_data_that_each_command_keeps() -> None
         " keep: the other site's writes are discarded (see recovery.md#split-brain)",
         "  To keep the data of array 30095: pairvol pair resync quorum0 --from 30095 --force",
         "  To keep the data of array 30096: pairvol pair resync quorum0 --from 30096 --force",
+        "  Quorum disk quorum: split brain, no owner",
     ]
     assert as_json(PairUnit(1, superseded))["split_brain"] is True
 

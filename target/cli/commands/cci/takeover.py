@@ -5,7 +5,7 @@ import json
 import sys
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_control.display import as_json
+from initiator_shim.pair_control.display import PairUnit, as_json
 from initiator_shim.pair_control.exit_codes import EX_ENORMT
 from initiator_shim.pair_control.operations import Reporter
 from initiator_shim.pair_control.takeover import (
@@ -13,10 +13,18 @@ from initiator_shim.pair_control.takeover import (
     format_takeover_outcomes,
 )
 from storage_model.errors import UserError
+from storage_model.nexus import ITNexus
 from target.cli.client import ClientCommand, print_plan
 from target.cli.command import print_error
 from target.cli.connection import SiteRule
-from target.cli.pair_steps import add_owner, parse_owner, plan_takeovers, take_over_and_restore
+from target.cli.pair_steps import (
+    add_owner,
+    check_incomplete,
+    choose_owner,
+    parse_owner,
+    plan_takeovers,
+    take_over_and_restore,
+)
 from target.cli.selection import (
     add_cci_selection,
     find_selected,
@@ -98,17 +106,25 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
         )
 
 
-async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
+async def _select(session: IscsiSession, args: argparse.Namespace) -> tuple[list[PairUnit], ITNexus | None]:
+    """Return the selected pairs, and the new owner of their quorum disk. Raises UserError."""
     units = await find_selected(session, args)
+    check_incomplete(units, args)
+    owner = await choose_owner(session, units, args, _REPORT) if args.force else None
+    return units, owner
+
+
+async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
+    units, owner = await _select(session, args)
     try:
-        return print_plan(args, await plan_takeovers(session, units, args, is_forced=args.force))
+        return print_plan(args, await plan_takeovers(session, units, args, owner, is_forced=args.force))
     except TakeoverImpossible as error:
         return _REPORT.fail(selected_name(args), error.exit_code, str(error))
 
 
 async def _run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
-    units = await find_selected(session, args)
-    results = await take_over_and_restore(session, units, args, _REPORT)
+    units, owner = await _select(session, args)
+    results = await take_over_and_restore(session, units, args, owner, _REPORT)
     if args.json:
         after = await refresh_status(session, units, args)
         pairs = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]

@@ -1,0 +1,79 @@
+"""The choice of the host that owns an active/passive quorum disk after a forced takeover.
+
+A host wins the disk only with the votes of both arrays. While one is lost, the operator names the owner instead.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
+
+from storage_model.errors import UserError
+from storage_model.health.facts import QuorumHost, list_candidates
+from storage_model.health.report import MAX_LISTED_NAMES
+from storage_model.management.hosts import expand_short_name
+from storage_model.management.pair import PairUsage, ReplicaUsage
+from storage_model.nexus import ITNexus, is_full_name
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+_UNKNOWN_USAGE = ReplicaUsage(quorum_hosts=(QuorumHost("*"),))
+"""The usage to assume if the array does not show its access rules to this session."""
+
+
+def list_disconnected_disks(statuses: Sequence[PairStatus]) -> list[PairStatus]:
+    """Return the quorum disks whose owner only a takeover can change."""
+    return [each for each in statuses if each.is_won_by_claim and StatusFlag.LINK_UP not in each.flags]
+
+
+def resolve_owner(given: ITNexus, statuses: Sequence[PairStatus], usage: PairUsage) -> ITNexus:
+    """Return the value of --owner with the host's full name. Raises UserError unless its RESERVE could succeed."""
+    option = f"--owner {given.initiator_name}"
+    if not any(each.is_won_by_claim for each in statuses):
+        raise UserError(f"{option}: no active/passive quorum disk is selected", fix="omit the option")
+    disks = list_disconnected_disks(statuses)
+    if not disks:
+        problem = f"{option}: {statuses[0].peer_name} is connected, so the hosts' RESERVE decides the owner"
+        raise UserError(problem, fix="omit the option, and move the service in the cluster software")
+    name = given.initiator_name
+    for disk in disks:
+        name = _find_host(name, disk, usage.local.get(disk.pair_name, _UNKNOWN_USAGE).quorum_hosts)
+    return replace(given, initiator_name=name)
+
+
+def check_needs_no_owner(disk: PairStatus, usage: PairUsage) -> None:
+    """Raise UserError if the disk has hosts at this site, which a takeover without --owner would leave without it."""
+    replica = usage.local.get(disk.pair_name, _UNKNOWN_USAGE)
+    if replica.has_registrations:
+        return  # they exclude an owner, and a host can clear them only after the takeover
+    if choices := _format_choices(replica.quorum_hosts):
+        raise UserError(describe_ownerless(disk), fix=f"add {choices}")
+
+
+def describe_ownerless(disk: PairStatus) -> str:
+    """Return the consequence of a takeover that names no owner."""
+    return f"without an owner, no host can reserve {disk.volume_name} until {disk.peer_name} is back"
+
+
+def _format_choices(hosts: Sequence[QuorumHost]) -> str:
+    return " or ".join(f"--owner {name}" for name in list_candidates(hosts)[:MAX_LISTED_NAMES])
+
+
+def _find_host(text: str, disk: PairStatus, hosts: Sequence[QuorumHost]) -> str:
+    """Return the full name of the host ``text``. Raises UserError unless it can own ``disk`` at this site."""
+    named = {host.name: host for host in hosts if not host.is_pattern}
+    name = text if is_full_name(text) else expand_short_name(text, named) or text
+    host = named.get(name)
+    if host is None and is_full_name(name):
+        host = next((each for each in hosts if fnmatchcase(name, each.name)), None)
+    if host is not None and host.can_own:
+        return name
+    site = disk.site or disk.serial
+    if host is not None:
+        problem = "that host has no shim" if host.is_near is None else f"that host's shim uses {disk.peer_name}"
+        fix = f"first run pairvol host set {name} --near {site}"
+    else:
+        problem = f"no host of that name may write {disk.volume_name}"
+        fix = f"first run pairvol host add IQN --near {site} --group {disk.group_name}"
+        if any(each.is_pattern for each in hosts):
+            fix = "give the full name of an initiator that the access rules admit"
+    choices = _format_choices(hosts)
+    raise UserError(f"--owner {text}: {problem}", fix=f"use {choices}, or {fix}" if choices else fix)

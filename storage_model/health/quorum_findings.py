@@ -1,0 +1,97 @@
+"""The findings on an active/passive quorum disk: hosts without a shim, and states in which no host can win."""
+
+from collections.abc import Iterator
+
+from storage_model.health.facts import QuorumHost, Service
+from storage_model.health.report import Finding, Fix, Kind, Level
+from storage_model.health.service_findings import suggest_takeover
+from storage_model.health.volume_view import VolumeView
+from storage_model.nexus import shorten_name
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+
+_NO_WINNER = "no host can win the quorum disk"
+_CONSEQUENCE = "that host cannot win the quorum disk"
+_CLEAR_REGISTRATIONS = Fix(
+    "At one of its hosts",
+    "sg_persist --out --register-ignore --param-sark=1 /dev/sdX; sg_persist --out --clear --param-rk=1 /dev/sdX",
+)
+
+
+def check_quorum_disk(view: VolumeView) -> Iterator[Finding]:
+    """Yield the reasons why a host's RESERVE would fail even if the disk's owner were dead."""
+    status = view.status
+    if status is None or not status.is_won_by_claim or view.volume.service is Service.OFFLINE:
+        return
+    yield from _check_shims(view)
+    if status.role is PairRole.SMPL:
+        return
+    if view.volume.has_registrations:
+        detail = "it has persistent registrations, which exclude RESERVE"
+        yield view.report(Kind.QUORUM_BLOCKED, _NO_WINNER, detail, _CLEAR_REGISTRATIONS)
+    elif view.is_peer_missing:
+        yield _report_missing_peer(view, status)
+    elif status.state is PairState.PAIR and status.owner is None and not view.has(StatusFlag.IN_DOUBT):
+        fix = Fix("To arm it", f"pairvol pair split {status.selector}")
+        yield view.report(Kind.QUORUM_BLOCKED, _NO_WINNER, "it has no owner, and is not armed", fix)
+
+
+def check_group_member(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding if the volume's primary is not with its quorum disk's. A win at that site would not move it."""
+    disk = None if view.quorum_disk is None else view.quorum_disk.status
+    if disk is None or view.status is None or not view.is_replicating or view.status.is_won_by_claim:
+        return
+    if {disk.role, view.status.role} == {PairRole.P_VOL, PairRole.S_VOL}:
+        site = disk.site_of("p")
+        text = f"the primary is not at {site}, which has that of the quorum disk {disk.volume_name}"
+        fix = Fix("To move it", f"pairvol pair swap {view.status.selector} --to {disk.argument_of('p')}")
+        yield view.report(Kind.GROUP_DIVIDED, text, f"an owner at {site} cannot write to it there", fix)
+
+
+def _report_missing_peer(view: VolumeView, status: PairStatus) -> Finding:
+    """Return the finding for a disk whose owner only a takeover can change, because a win needs both arrays."""
+    detail = f"a new owner needs the vote of {view.peer}, or a takeover"
+    candidates = view.list_candidates()
+    if owner := status.local_owner:
+        others = [name for name in candidates if name != owner]
+        fixes = suggest_takeover(view, others, f"{shorten_name(owner)} has stopped") if others else ()
+        return view.report(Kind.QUORUM_BLOCKED, f"only {owner} can reserve the quorum disk", detail, *fixes)
+    text = f"{_NO_WINNER} at {view.site}"
+    if not candidates:
+        detail += f", but no host near {view.site} has the disk (see recovery.md#site-loss-with-a-quorum-disk)"
+        return view.report(Kind.QUORUM_BLOCKED, text, detail, site=view.site)
+    fixes = suggest_takeover(view, candidates)
+    return view.report(Kind.QUORUM_BLOCKED, text, detail, *fixes, site=view.site, level=Level.NO_SERVICE)
+
+
+def _check_shims(view: VolumeView) -> Iterator[Finding]:
+    """Check the hosts that have their own shims. The arrays cannot tell which shim any other initiator uses."""
+    here = view.volume.quorum_hosts
+    at_peer = () if view.remote is None else view.remote.quorum_hosts
+    logged_in = {host.name for host in (*here, *at_peer) if host.is_logged_in}
+    for host in here:
+        if host.needs_shim and host.is_near is None:
+            yield _report_unknown_site(view, host)
+    for site, hosts in ((view.site, here), (view.peer, at_peer)):
+        for host in hosts:
+            if host.needs_shim and host.is_near:
+                yield from _check_shim(view, site, host, is_logged_in=host.name in logged_in)
+
+
+def _report_unknown_site(view: VolumeView, host: QuorumHost) -> Finding:
+    fixes = (
+        Fix(f"If {shorten_name(host.name)} is at {site}", f"pairvol host set {host.name} --near {site}")
+        for site in (view.local.argument, view.link.peer_argument)
+    )
+    return view.report(Kind.SHIM_MISSING, f"{host.name} has no shim, because it has no site", _CONSEQUENCE, *fixes)
+
+
+def _check_shim(view: VolumeView, site: str, host: QuorumHost, *, is_logged_in: bool) -> Iterator[Finding]:
+    if not host.is_shim_connected:
+        text = f"the shim of {host.name} is not connected to {site}"
+    elif is_logged_in and not host.is_relayed:
+        text = f"{host.name} is logged in, but not through its shim"
+    else:
+        return
+    fix = Fix(f"For the commands to run on {shorten_name(host.name)}", f"pairvol host add {host.name}")
+    yield view.report(Kind.SHIM_MISSING, text, _CONSEQUENCE, fix, site=site)

@@ -1,0 +1,32 @@
+"""The hosts of an active/passive quorum disk and their shims, from an array's access rules and sessions. [IO]"""
+
+from storage_model.health.facts import QuorumHost
+from storage_model.nexus import normalise_name
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from target.iscsi.access import ALLOW_ALL
+from target.iscsi.portal import IscsiPortal
+from target.scsi.unit.lun_mask import NO_RULES, LunMask
+
+
+def list_quorum_hosts(portal: IscsiPortal, lun: int) -> tuple[QuorumHost, ...]:
+    """Return the initiators that may write ``lun``: the names and patterns in the rules, and those logged in."""
+    sessions = [(each.nexus.initiator_name, each.mask) for each in portal.logged_in if each.nexus is not None]
+    rules = [(normalise_name(rule.initiator), rule.mask or NO_RULES) for rule in portal.access.rules or (ALLOW_ALL,)]
+    logged_in = {name for name, _ in sessions}
+    relayed = {name for name, mask in sessions if mask.is_relayed}
+    masks: dict[str, LunMask] = {}
+    for name, mask in (*rules, *sessions):
+        is_host = name != ADMIN_INITIATOR_NAME and not is_shim_name(name)
+        if is_host and not mask.read_only and (mask.luns is None or lun in mask.luns):
+            masks.setdefault(name, mask)
+    return tuple(
+        QuorumHost(
+            name,
+            is_near=mask.is_local_host,
+            needs_shim=bool(mask.shim),
+            is_shim_connected=mask.shim in logged_in,
+            is_logged_in=name in logged_in,
+            is_relayed=name in relayed,
+        )
+        for name, mask in sorted(masks.items())
+    )

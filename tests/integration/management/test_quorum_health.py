@@ -1,0 +1,270 @@
+"""The findings of ``pairvol health`` on an active/passive quorum disk, and their advice, followed as it is printed."""
+
+import re
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.managed_sites import TIMEOUT_SECONDS
+from storage_model.health.report import Health
+from storage_model.pair.states import PairState
+from storage_model.standards.scsi_task import ScsiStatus
+from target.cli.health_view import format_health
+from target.harness.waiting import WaitTimeout, wait_until
+from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
+from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
+from tests.support.shims import RELEASE_6, RESERVE_6
+
+DATA_LUN = 1
+GROUP = "--group cluster"
+OTHER_SITE = {"berlin": "paris", "paris": "berlin"}
+_HEALTH_SECONDS = 40.0
+_REGISTER_AND_IGNORE = bytes.fromhex("5f 06 00 00 00 00 00 00 18 00")
+_CLEAR = bytes.fromhex("5f 03 00 00 00 00 00 00 18 00")
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[QuorumSites]:
+    async with quorum_sites(tmp_path, GROUP) as running:
+        await running.run(f"volume add data 1M --active-passive {GROUP}")
+        yield running
+
+
+async def until_health(cluster: QuorumSites, site: str, pattern: str) -> re.Match[str]:
+    """Wait until the output of ``pairvol health`` has ``pattern``, and return the match."""
+    output = ""
+
+    async def search() -> re.Match[str] | None:
+        nonlocal output
+        health = Health.from_json(await cluster.sites[site].manage("health"))
+        output = "".join(f"{line}\n" for line in format_health(health))
+        return re.search(pattern, output)
+
+    with suppress(WaitTimeout):
+        await wait_until(search, within=_HEALTH_SECONDS, interval=0.1)
+    match = re.search(pattern, output)
+    assert match is not None, f"{pattern!r} is missing at {site}:\n{output}"
+    return match
+
+
+async def follow_advice(cluster: QuorumSites, site: str, condition: str) -> str:
+    advice = await until_health(cluster, site, f"{condition}: pairvol (.*)")
+    return await cluster.run(advice[1], site)
+
+
+async def refuse(cluster: QuorumSites, site: str, line: str) -> str:
+    status, output, error = await cluster.sites.cli(site, *line.split())
+    assert (status, output, error.count("\n")) == (242 if line.startswith("cci") else 2, "", 1), error
+    return error
+
+
+async def lose_site(cluster: QuorumSites, site: str) -> None:
+    await cluster.sites[site].kill()
+    await until_health(cluster, OTHER_SITE[site], "is certainly off")
+
+
+async def write(session: IscsiSession, lun: int = QUORUM_LUN) -> int:
+    return await send(session, write_cdb(0, 1), b"x" * BLOCK, lun)
+
+
+async def check_wins(session: IscsiSession) -> None:
+    assert await send(session, RESERVE_6) == ScsiStatus.GOOD
+    assert await write(session) == ScsiStatus.GOOD
+    assert await write(session, DATA_LUN) == ScsiStatus.GOOD
+
+
+async def check_loses(session: IscsiSession) -> None:
+    assert await send(session, RESERVE_6) == ScsiStatus.RESERVATION_CONFLICT
+    assert await write(session) == ScsiStatus.RESERVATION_CONFLICT
+
+
+async def test_health_shows_the_owner_and_each_missing_shim(cluster: QuorumSites) -> None:
+    await until_health(cluster, "paris", "^HEALTHY.*\n  Quorum disk quorum: armed, no owner\n$")
+    host = await cluster.add_host("node2", "paris", GROUP)
+    await host.shim.stop()
+    await until_health(cluster, "berlin", f"^AT RISK: quorum: the shim of {host.iqn} is not connected to paris")
+    assert host.token in await follow_advice(cluster, "berlin", "to run on node2")
+
+    await host.shim.start()
+    await host.log_in(cluster.sites.berlin)
+    await until_health(cluster, "paris", f"^AT RISK: quorum: {host.iqn} is logged in, but not through its shim")
+
+    await check_wins(await host.log_in())
+    line = f"Quorum disk quorum: in sync, owned by {host.iqn} at paris"
+    await until_health(cluster, "berlin", f"^HEALTHY.*\n  {line}\n$")
+    assert line in await cluster.run("status")
+    disk = (await cluster.sites.cli("berlin", "health", "--json")).json()["volumes"][0]
+    assert (disk["owner"], disk["owner_site"]) == (host.iqn, "paris")
+
+
+@pytest.mark.slow
+async def test_advice_repairs_each_state_in_which_no_host_could_continue(cluster: QuorumSites) -> None:
+    await cluster.run("cci pairsplit -S -d quorum")
+    await cluster.run("cci paircreate -d quorum --wait --overwrite")
+    await until_health(cluster, "berlin", "^AT RISK: quorum: no host can win")
+    await follow_advice(cluster, "berlin", "To arm it")
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+    await cluster.run("pair swap data --to paris")
+    await until_health(cluster, "berlin", "^AT RISK: data: the primary is not at berlin")
+    await follow_advice(cluster, "berlin", "To move it")
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+    await cluster.run("volume add second 1M --quorum --local")
+    await cluster.run("host add iqn.2026-11.org.example:node1 --volume second")
+    await cluster.run("volume set second --active-passive")
+    assert "pairvol shim --systemd" in await follow_advice(cluster, "berlin", "If node1 is at berlin")
+
+
+@pytest.mark.parametrize(
+    ("owner_site", "is_armed", "survivor"),
+    [
+        ("berlin", False, "paris"),
+        (None, True, "berlin"),
+        pytest.param(None, True, "paris", marks=pytest.mark.slow),
+        pytest.param("berlin", True, "paris", marks=pytest.mark.slow),
+        pytest.param("paris", False, "paris", marks=pytest.mark.slow),
+        pytest.param("paris", True, "paris", marks=pytest.mark.slow),
+    ],
+)
+async def test_advised_takeover_lets_the_surviving_host_continue(
+    cluster: QuorumSites, owner_site: str | None, is_armed: bool, survivor: str
+) -> None:
+    lost = OTHER_SITE[survivor]
+    hosts = {site: await cluster.add_host(f"{site}-node", site, GROUP) for site in OTHER_SITE}
+    sessions = {site: await host.log_in() for site, host in hosts.items()}
+    if owner_site is not None:
+        await check_wins(sessions[owner_site])
+        await cluster.run("pair wait cluster", survivor)
+        if is_armed:
+            await cluster.run("pair split quorum")
+    await lose_site(cluster, lost)
+    assert (await send(sessions[survivor], RESERVE_6) == ScsiStatus.GOOD) is (owner_site == survivor)
+
+    output = await follow_advice(cluster, survivor, f"If {lost} is certainly off, to continue on {survivor}-node")
+    assert f"the owner is {hosts[survivor].iqn}" in output
+    await check_wins(sessions[survivor])
+    await until_health(cluster, survivor, "^AT RISK")
+
+    await cluster.sites[lost].start()
+    await until_health(cluster, lost, f"^HEALTHY.*\n.*owned by {hosts[survivor].iqn} at {survivor}")
+    await check_wins(sessions[survivor])
+    await check_loses(await hosts[lost].log_in())
+
+
+@pytest.mark.slow
+async def test_takeover_after_the_owner_has_written_the_armed_disk_lets_the_host_continue(cluster: QuorumSites) -> None:
+    old = await (await cluster.add_host("node1", "berlin", GROUP)).log_in()
+    new = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    assert (await execute_with_ua_retry(new, QUORUM_LUN, read_cdb(0, 1), b"", BLOCK, TIMEOUT_SECONDS)).data_in
+    await check_wins(old)
+    await cluster.run("pair wait cluster")
+    await cluster.run("pair split quorum")
+    assert await write(old) == ScsiStatus.GOOD
+    await until_health(cluster, "paris", "^HEALTHY")
+    await lose_site(cluster, "berlin")
+    await follow_advice(cluster, "paris", "to continue on node2")
+    await check_wins(new)
+    await cluster.sites.berlin.start()
+    await follow_advice(cluster, "paris", "To keep the data of paris")  # the quorum disk has a split brain
+    await until_health(cluster, "paris", "Quorum disk quorum: in sync")
+    await follow_advice(cluster, "paris", "to keep the data of paris")
+    await until_health(cluster, "paris", "^HEALTHY")
+    await check_wins(new)
+
+
+@pytest.mark.slow
+async def test_repeated_takeover_changes_the_owner_until_the_site_is_replaced(cluster: QuorumSites) -> None:
+    await lose_site(cluster, "berlin")
+    status, _, error = await cluster.sites.cli("paris", "pair", "takeover", "quorum", "--force")
+    assert status == 0 and "repeat the takeover with --owner" in error
+    node2 = await cluster.add_host("node2", "paris", GROUP)
+    node3 = await cluster.add_host("node3", "paris", GROUP)
+    await until_health(cluster, "paris", "^NO SERVICE at paris: quorum\n")
+
+    await cluster.run("pair takeover quorum --single --force --owner node2", "paris")
+    second = await node2.log_in()
+    third = await node3.log_in()
+    await check_loses(third)
+    await check_wins(second)
+
+    assert f"{node2.iqn} loses the quorum disk" in await refuse(cluster, "paris", "pair takeover cluster --owner node3")
+    await follow_advice(cluster, "paris", "node2 has stopped, to continue on node3")  # but its session is open
+    await check_wins(third)
+    await check_loses(second)
+
+    assert await send(third, RELEASE_6) == ScsiStatus.GOOD
+    await follow_advice(cluster, "paris", "to continue on node2")
+    await check_wins(second)
+    second.close()
+    await follow_advice(cluster, "paris", "to continue on node3")
+    await check_wins(third)
+
+    token = (await cluster.sites.cli("paris", "site", "replace", "berlin", "--json")).json()["token"]
+    berlin = cluster.sites.new_machine("berlin")
+    await berlin.join(token)
+    await berlin.start()
+    await until_health(cluster, "berlin", f"^HEALTHY.*\n.*owned by {node3.iqn} at paris")
+    await check_wins(third)
+
+
+@pytest.mark.slow
+async def test_registration_is_reported_and_does_not_block_the_takeover(cluster: QuorumSites) -> None:
+    session = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    key = (1).to_bytes(8)
+    assert await send(session, _REGISTER_AND_IGNORE, bytes(8) + key + bytes(8)) == ScsiStatus.GOOD
+    await until_health(cluster, "berlin", "no host can win the quorum disk; it has persistent registrations")
+    await lose_site(cluster, "berlin")
+    await follow_advice(cluster, "paris", "If berlin is certainly off")
+    assert await send(session, _CLEAR, key + bytes(16)) == ScsiStatus.GOOD
+    await follow_advice(cluster, "paris", "to continue on node2")
+    await check_wins(session)
+
+
+@pytest.mark.slow
+async def test_owner_gets_every_quorum_disk_of_the_group(cluster: QuorumSites) -> None:
+    await cluster.run(f"volume add second 1M --quorum --lun 2 {GROUP}")
+    session = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    await lose_site(cluster, "berlin")
+    await follow_advice(cluster, "paris", "to continue on node2")
+    await check_wins(session)
+    assert await send(session, RESERVE_6, lun=2) == ScsiStatus.GOOD
+
+
+@pytest.mark.slow
+async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites) -> None:
+    await cluster.run("volume add both 1M --quorum --active-active")
+    await cluster.run("volume add log 1M --active-active --group both")
+    await cluster.run(f"host add iqn.2026-11.org.example:node1 --near berlin {GROUP}")
+    await cluster.run(f"host add iqn.2026-11.org.example:node2 --near paris {GROUP}")
+    await cluster.run("host add iqn.2026-11.org.example:backup --near paris --volume data")
+    await cluster.run("pair split data")
+    horctakeover = "cci horctakeover cluster --force --yes-i-know cluster"
+    for line, message in (
+        ("pair takeover cluster --force --owner node2", "berlin is connected, so the hosts' RESERVE decides"),
+        (f"{horctakeover} --owner node2", "berlin is connected"),
+        ("pair takeover data --force --incomplete", "--incomplete applies only to a takeover without berlin"),
+        (f"{horctakeover} --incomplete", "--incomplete applies only"),
+        ("pair split cluster --writable", "--writable does not apply to the quorum disk"),
+        ("pair split data --writable", "already split without --writable"),
+    ):
+        assert message in await refuse(cluster, "paris", line)
+
+    await lose_site(cluster, "berlin")
+    choice = "--owner iqn.2026-11.org.example:node2"
+    for line, message in (
+        ("pair takeover cluster --force", f"no host can reserve quorum until berlin is back; add {choice}\n"),
+        (horctakeover, f"; add {choice}\n"),
+        ("pair takeover cluster --force --owner node1", f"that host's shim uses berlin; use {choice}"),
+        ("pair takeover cluster --force --owner backup", f"no host of that name may write quorum; use {choice}"),
+        ("pair takeover cluster --force --owner iqn.2026-11.org.example:node9", "no host of that name"),
+        ("pair takeover data --force --owner node2", "no active/passive quorum disk is selected"),
+        ("pair takeover both --force --owner node2", "no active/passive quorum disk is selected"),
+        ("pair takeover both --single --force", "group both changes its primary site only as a whole"),
+    ):
+        assert message in await refuse(cluster, "paris", line)
+    assert (await cluster.sites.paris.status(QUORUM_LUN)).state is PairState.PSUS
