@@ -261,7 +261,7 @@ class Group(TwoSites):
 async def refusal(command: Awaitable[int]) -> Refusal | None:
     """Await a pair request and return the reason for its rejection, or None if it succeeded."""
     try:
-        await asyncio.wait_for(command, 5)
+        await asyncio.wait_for(asyncio.ensure_future(command), 5)  # a task in every version of Python
     except PairRefused as refused:
         return refused.refusal
     return None
