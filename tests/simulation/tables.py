@@ -197,10 +197,19 @@ class Tables:
         if before.superseded and not value.superseded:
             self._met[pair, before.superseded] = self._journal.clock()
         self._alone[pair] = value.superseded
+        if value.superseded and self._cut_off[pair] == value.p_serial:
+            self._continue_from(pair, value.p_serial)
         if value.state is PairState.SMPL and self._latest(pair) != ReservationUpdate():
             if self._latest(pair).state.registrations:
                 self._journal.violated(f"{pair}: epoch {value.epoch} deletes the pair while hosts are registered")
             self._history[pair].append(_Moment(self._journal.clock(), ReservationUpdate()))
+
+    def _continue_from(self, pair: str, survivor: str) -> None:
+        """Discard the updates that the superseded array committed alone, as the takeover discards its writes."""
+        now = self._journal.clock()
+        self._history[pair].append(_Moment(now, self._records[pair, survivor].committed))
+        self._cut_off[pair] = ""
+        self._met[pair, survivor] = now
 
     def forgotten(self, serial: str, pair: str) -> None:
         """Clear an array's reservation record after its pair record has durably become SMPL."""
