@@ -14,6 +14,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
@@ -105,7 +106,7 @@ async def _decide(
             try:
                 await _claim(executor, nexus, lun, status, deadline)
             except PairRefused as refused:
-                if refused.refusal is not Refusal.EPOCH_CHANGED or attempt:
+                if attempt or not _has_epoch_moved(refused, nexus, status):
                     return Decision(
                         False, epoch, f"{refused}; {_describe_owner(status)}{_refusal_hint(refused, status)}"
                     )
@@ -130,6 +131,12 @@ async def _claim(executor: CommandExecutor, nexus: ITNexus, lun: int, status: Pa
     claim = encode_claim(nexus)
     command = PairControlOut(verb, expected_epoch=status.epoch, parameter_list_length=len(claim))
     await send_pair_control(executor, lun, command, claim, _remaining_or_raise(deadline))
+
+
+def _has_epoch_moved(refused: PairRefused, nexus: ITNexus, status: PairStatus) -> bool:
+    """Return True if the pair has changed since ``status``. The owner is refused for a pair state in no other case."""
+    is_for_state = refused.refusal in (Refusal.COPYING, Refusal.MIRRORING, Refusal.SUSPENDED_BY_ERROR)
+    return refused.refusal is Refusal.EPOCH_CHANGED or (is_for_state and status.is_owned_here_by(nexus.initiator_name))
 
 
 def _remaining_or_raise(deadline: Deadline) -> float:
@@ -160,11 +167,13 @@ def _describe_owner(status: PairStatus) -> str:
 def _refusal_hint(refused: PairRefused, status: PairStatus) -> str:
     """Return advice for the log if the array rejected a claim because the pair is in PAIR; otherwise "".
 
-    In PAIR, no other host can win the quorum volume until an operator or the owner's RELEASE splits the pair.
+    In PAIR, no other host can win the quorum volume until it is armed.
     """
     if refused.refusal is not Refusal.MIRRORING:
         return ""
-    return f"; if that host is down, run pairvol pair split {status.pair_name} so that another host can win"
+    if status.owner is None:
+        return f"; to arm the disk, run pairvol pair split {status.selector}"
+    return f"; to challenge that host, reset the LUN and repeat the RESERVE after {QUORUM_DEFENCE_SECONDS:g} s"
 
 
 def _withdraw_failed_decision(lost: Decision, error: SessionError) -> Decision:

@@ -431,11 +431,11 @@ async def _send_takeover_step(
 async def start_verify(executor: CommandExecutor, units: Sequence[PairUnit], timeout: float, report: Reporter) -> int:
     """Start a verify of each pair that is not already being verified, and return the exit status.
 
-    In a group, no verify is started unless every such pair is in PAIR. ``units`` must address the P-VOLs.
+    In a group, no verify is started unless every such pair is in PAIR or armed. ``units`` must address the P-VOLs.
     """
     units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
     for unit in units if len(units) > 1 else ():
-        if unit.status.state is not PairState.PAIR:
+        if not unit.status.is_settled:
             hint = refusal_hint("verify", None, unit.status)
             text = f"it is not in sync; no verify was started for the group{hint}"
             return report.fail(unit.status.pair_name, EX_INVSTP, text)

@@ -80,7 +80,7 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
     if new.state is PairState.PSUE and (before.state is PairState.PAIR or is_handover(old, new)):
         return f"handover to {sites.of(new.p_serial)}, because its peer is stopping or has a failed disk"
     if new.state is PairState.PSUS:
-        return "the pair was split"
+        return "the quorum disk was armed" if new.should_arm else "the pair was split"
     if new.state is PairState.PAIR and new.p_serial != old.p_serial:
         return f"planned takeover by {sites.of(new.p_serial)}"
     if new.state is not PairState.PAIR or new.arbiter == old.arbiter:

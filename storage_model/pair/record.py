@@ -67,10 +67,7 @@ class PairEpoch(Stored, frozen=True):
     s_vol_writable: bool = required(False)
     owner: Owner | None = required(None)
     should_arm: bool = required(False)
-    """True if the pair must be split as soon as it is in sync, so that hosts can race for the quorum volume again.
-
-    It is set if the owner released the volume at a time when the pair could not be split.
-    """
+    """True if the quorum pair is split whenever it is in sync, so that hosts can race for it. A win clears it."""
     superseded: str = ""
     """The serial number of the array whose peer has taken over, or "" if there was no takeover.
 

@@ -15,10 +15,10 @@ from storage_model.pair.states import PairState, Side
 from storage_model.pair.tiebreak import is_failover_ready
 
 
-def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, is_quorum: bool, rebuild: bool) -> PairRecord:
+def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bool) -> PairRecord:
     """Return the survivor's record once its peer has no data. ``serials`` is (this array, peer).
 
-    ``is_quorum`` is True for a quorum volume that is armed by a split. With ``rebuild``, the resync needs no command.
+    With ``rebuild``, the resync needs no command.
     """
     serial, peer_serial = serials
     committed = record.basis
@@ -36,7 +36,6 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, is_quorum: 
         epoch=next_unused_epoch(record),
         state=PairState.PSUS if is_split else PairState.PSUE,
         source=own_side if record.was_in_sync else committed.source,
-        should_arm=committed.should_arm or (is_quorum and is_split and committed.owner is None),
         superseded=peer_serial if committed.superseded == peer_serial and not is_fenced else "",
         group="",
         is_forced=False,

@@ -56,6 +56,8 @@ class PairRequest(Stored, frozen=True):
     """The size of the pair, for GROW and CREATE. The leader fills it in."""
     images: tuple[int, ...] = ()
     """The resync images that a TAKEOVER restores. The array that takes over fills them in."""
+    should_arm: bool = False
+    """True for the CREATE of a quorum disk that arms itself, and for the SPLIT with which it does."""
 
 
 def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:
@@ -65,14 +67,14 @@ def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch 
     the other site could win it, so the owner must compete like any other host, by committing a new epoch.
 
     ``coming`` is the next epoch, if one is in doubt or being saved. It then replaces the test of the pair state: the
-    result is True only if that epoch keeps the same owner.
+    result is True only if that epoch keeps the same owner, and does not arm the disk after a challenge.
     """
     claims = request.claim is not None and request.verb not in (PairVerb.RELEASE, PairVerb.TAKEOVER)
     expected = request.expected_epoch in (0, record.committed.epoch)
     if not claims or not expected or not record.committed.is_owned_by(request.serial, request.claim):
         return False
     if coming is not None:
-        return coming.is_owned_by(request.serial, request.claim)
+        return coming.is_owned_by(request.serial, request.claim) and not coming.should_arm
     return record.state is not PairState.PSUS
 
 
@@ -113,12 +115,12 @@ def next_epoch(
         raise PairRefused(outcome)
     new_role, new_state = outcome
     if request.verb is PairVerb.TAKEOVER:
-        return make_takeover_epoch(record, request, other_serial=other_serial)
+        return make_takeover_epoch(record, request, other_serial=other_serial, is_quorum=quorum)
     base = replace(
         committed,
         epoch=committed.epoch + 1,
         state=new_state,
-        should_arm=False,
+        should_arm=quorum and _should_arm(record, request),
         group="",
         is_forced=False,
         is_repair=False,
@@ -146,6 +148,28 @@ def next_epoch(
     assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
     _check_owner(record, request, is_swap=new_role is not role)
     return _resync_epoch(_with_new_wwid(base) if renews_wwid else base, record, request, new_role, p_vol_written)
+
+
+def _should_arm(record: PairRecord, request: PairRequest) -> bool:
+    """Return ``should_arm`` for the epoch of a quorum disk that results from ``request``, which is not a takeover."""
+    if request.should_arm or request.verb is PairVerb.RELEASE:
+        return True
+    if request.claim is not None:
+        return False  # the late loser of this race would win too
+    if record.committed.owner is not None:
+        return record.committed.should_arm and request.verb is PairVerb.GROW  # in sync, the owner can renew again
+    return _is_in_service(record, request)
+
+
+def _is_in_service(record: PairRecord, request: PairRequest) -> bool:
+    """Return True if a quorum disk must be armed whenever it has no owner.
+
+    A pair from ``cci paircreate`` follows only the operator's splits and resyncs until its first win. If the operator
+    has armed it, it is also armed after the loss of a replica.
+    """
+    committed = record.basis
+    has_lost_replica = request.verb is PairVerb.TAKEOVER or bool(record.rolled_back)
+    return committed.should_arm or committed.owner is not None or (record.state is PairState.PSUS and has_lost_replica)
 
 
 def needs_new_wwid(record: PairRecord, source: Side, *, is_quorum: bool, is_split_brain: bool) -> bool:
@@ -257,9 +281,7 @@ def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> P
 def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
     if not record.committed.is_owned_by(request.serial, request.claim):
         raise PairRefused(Refusal.EPOCH_CHANGED, "the nexus is not the owner")
-    if record.state is PairState.COPY and record.committed.source is Side.S_VOL:
-        return replace(base, state=PairState.COPY, owner=None, should_arm=True)
-    return replace(base, owner=None, s_vol_writable=False, should_arm=record.state is PairState.PSUE)
+    return replace(base, owner=None, s_vol_writable=False)
 
 
 def _resync_epoch(
@@ -282,8 +304,7 @@ def _resync_epoch(
         good = Side.S_VOL if good is Side.P_VOL else Side.P_VOL  # convert from the old roles to the new ones
     owner = committed.owner if request.claim is None else Owner(request.serial, request.claim)
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
-    arm = committed.should_arm and request.claim is None  # a fault delayed the split after a release
-    base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force, should_arm=arm)
+    base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force)
     base = replace(base, is_restored=False, has_new_wwid=False, is_survivor_stale=False, size_bytes=record.size_bytes)
     return replace(
         base, s_vol_writable=False, superseded="", is_repair=request.is_repair, empty_at="", should_rebuild=False
@@ -308,7 +329,9 @@ def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p
         raise PairRefused(Refusal.STALE, f"the disk of the {good.label} has lost writes")
 
 
-def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_serial: str) -> PairEpoch:
+def make_takeover_epoch(
+    record: PairRecord, request: PairRequest, *, other_serial: str, is_quorum: bool = False
+) -> PairEpoch:
     """Return the epoch with which the array ``request.serial`` takes over without the peer's vote.
 
     The peer's replica becomes superseded: when the peer adopts the epoch, it has an S-VOL in PSUE until a resync names
@@ -339,6 +362,7 @@ def make_takeover_epoch(record: PairRecord, request: PairRequest, *, other_seria
         Side.P_VOL,
         committed.fence,
         owner=owner if request.claim is None else Owner(request.serial, request.claim),
+        should_arm=is_quorum and owner is None and request.claim is None and _is_in_service(record, request),
         superseded=other_serial,
         wwid=committed.wwid if keeps_wwid or not committed.wwid else derive_wwid(committed.wwid, number),
         empty_at=committed.empty_at,

@@ -248,9 +248,9 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PSUS), PairVerb.DELETE): _SMPL,
     ((_S, _PSUE), PairVerb.DELETE): _SMPL,
     # RELEASE by the owner arms the pair (PSUS). In PAIR, Figure 4 would reject every later RESERVE, so no host could
-    # win again. The owner is always at the P-VOL's array.
+    # win again. Unequal replicas are armed after their copy. The owner is always at the P-VOL's array.
     (_SMPL, PairVerb.RELEASE): Refusal.NOT_PAIRED,
-    ((_P, _COPY), PairVerb.RELEASE): (_P, _PSUS),
+    ((_P, _COPY), PairVerb.RELEASE): (_P, _COPY),
     ((_P, _PAIR), PairVerb.RELEASE): (_P, _PSUS),
     ((_P, _PSUS), PairVerb.RELEASE): (_P, _PSUS),
     ((_P, _PSUE), PairVerb.RELEASE): (_P, _PSUE),

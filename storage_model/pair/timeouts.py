@@ -65,8 +65,10 @@ RESYNC_IMAGE_TIMEOUT_SECONDS: Final = 4.0
 QUORUM_IMAGE_TIMEOUT_SECONDS: Final = 0.5
 """The same time for the resync that a RESERVE of a quorum disk starts, because a late commit fails that RESERVE."""
 QUORUM_DEFENCE_SECONDS: Final = 4.0
-"""Time after a reset in which the owner of a stretched quorum disk must repeat its RESERVE to keep the disk. Microsoft
+"""Time after a reset in which the owner of a quorum disk must repeat its RESERVE, or another host can win. Microsoft
 Cluster Server repeats it every 3 s, and its challenger waits at least 7 s after the reset."""
+ARMING_RETRY_SECONDS: Final = 0.5
+"""Delay before a failed attempt to arm an active/passive quorum disk is repeated."""
 WRITE_INTENT_PERIOD_SECONDS: Final = 5.0
 """Time without writes after which a pair flushes both replicas and clears its write-intent log, at the latest after
 twice this time. On a busy pair, an extent leaves the log after six such periods without a write."""

@@ -14,6 +14,9 @@ from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 
+ARMED = "armed"
+"""The name of the state of an active/passive quorum disk that is split."""
+
 
 class StatusFlag(IntFlag):
     """Bytes 8-9 of the pair status data."""
@@ -272,6 +275,11 @@ class PairStatus:
         return self.state is PairState.PSUS and self.is_won_by_claim
 
     @property
+    def is_settled(self) -> bool:
+        """True in the state in which a resync ends: in sync or, for a quorum disk, armed."""
+        return self.state is PairState.PAIR or self.is_armed
+
+    @property
     def state_name(self) -> str:
         """The state of replication as commands, the web UI and the documentation name it, outside ``pairvol cci``."""
         if self.host_service is HostService.OFFLINE:
@@ -279,7 +287,7 @@ class PairStatus:
         if StatusFlag.SPLIT_BRAIN in self.flags:
             return "split brain"
         if self.is_armed:
-            return "armed"
+            return ARMED
         if self.state in (PairState.COPY, PairState.PAIR) and StatusFlag.LINK_UP not in self.flags:
             return "disconnected"
         if self.state is PairState.COPY and self.is_progress_known:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from msgspec import field
 
-from storage_model.formats import Message
+from storage_model.formats import Message, Uint32
 from storage_model.protocol.link_frames import Payload
 from storage_model.standards.scsi_sense import AscAscq
 
@@ -27,6 +27,8 @@ class UnitChange(Payload, frozen=True):
     parameters: UnitParameters = UnitParameters()
     reset: AscAscq | None = None
     """The additional sense code of the reset's unit attention."""
+    challenged_epoch: Uint32 | None = None
+    """If set, the frame only challenges the host that owns an active/passive quorum disk in this epoch."""
 
 
 class UnitState(Payload, frozen=True):

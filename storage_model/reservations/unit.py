@@ -30,19 +30,25 @@ class Reservation:
 
     ``is_reserved`` is True if ``holder``, ``persistent`` or ``in_doubt`` has a reservation. The data path checks only
     this flag.
+
+    ``quorum_owner`` is the initiator name of the host that owns the LU as a quorum disk at this array, or None. Another
+    host's SCSI-2 reservation does not exclude it, because a challenger holds one before the arrays have decided.
     """
 
-    __slots__ = ("holder", "in_doubt", "is_reserved", "persistent")
+    __slots__ = ("holder", "in_doubt", "is_reserved", "persistent", "quorum_owner")
 
     def __init__(self) -> None:
         self.holder: ITNexus | None = None
         self.persistent = PersistentReservation()
         self.in_doubt: PersistentReservation | None = None
         self.is_reserved = False
+        self.quorum_owner: str | None = None
 
     def conflicts(self, nexus: ITNexus) -> bool:
         """Return True if another nexus holds a local SCSI-2 reservation. The command table lists exempt commands."""
-        return self.holder is not None and self.holder != nexus
+        if self.holder is None or self.holder == nexus:
+            return False
+        return nexus.initiator_name != self.quorum_owner or self.holder.initiator_name == self.quorum_owner
 
     @property
     def scsi2_holder(self) -> ITNexus | None:

@@ -30,6 +30,7 @@ from target.management.snapshots import (
 )
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica.replica import Replica
 from target.volumes.store_access import StoreUnresponsive
 
 MAX_NAMED_HOSTS = 8
@@ -274,14 +275,13 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, s_vols: Sequence
 async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
     """Report the progress until all pairs are in PAIR, or armed again. Return False if they stay suspended."""
     replicas = [each.replica for each in pairs.controls]
-    armed = [each.replica for each in pairs.armed]
 
-    def is_settled() -> bool:
-        is_armed = all(each.is_armed and each.record.pending_restore is None for each in armed)
-        return is_armed and all(each.state is PairState.PAIR for each in replicas if each not in armed)
+    def is_settled(replica: Replica) -> bool:
+        is_resynced = replica.record.pending_restore is None and not replica.record.rolled_back
+        return is_resynced and build_pair_status(replica).is_settled and not replica.awaits_arming
 
     wait = Wait(context)
-    while not is_settled():
+    while not all(map(is_settled, replicas)):
         is_copying = any(each.state is PairState.COPY for each in replicas)
         if not is_copying and (wait.idle_seconds > SETTLE_SECONDS or not replicas[0].is_connected):
             return False

@@ -197,5 +197,11 @@ class ActiveNexuses:
         if not self._lu.aptpl.lock.locked():
             self._lu.reservation.reserve(nexus)
 
+    def drop_reservation(self, nexus: ITNexus) -> None:
+        self._lu.reservation.drop(nexus)
+
+    def set_quorum_owner(self, initiator_name: str | None) -> None:
+        self._lu.reservation.quorum_owner = initiator_name
+
     def ping(self, nexus: ITNexus) -> None:
         self._server.probe_nexus(nexus)

@@ -118,8 +118,6 @@ class _Trial:
             await start_vault(installation, installation.db if self._invocation.backs_up_db else installation.other)
         if self._invocation.prepare is not None:
             await self._invocation.prepare(installation)
-        if installation.kind is Kind.QUORUM and self._invocation.arms_quorum_disk:
-            await installation.must(installation.sites.berlin, "pair split db")
         await installation.db.host.log_out()
         await state.enter()
         if state.is_db_usable:

@@ -7,6 +7,7 @@ from enum import Enum, auto
 from functools import partial
 
 from scripts.harness.managed_sites import ManagedSite
+from storage_model.protocol.pair_status import StatusFlag
 from target.cli.table import load_commands
 from tests.matrix.advice import run_confirmed
 from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES, encode_region
@@ -61,8 +62,6 @@ class Invocation:
     """True if the purpose of the command is to take ``db`` from its host."""
     suspends_failover: bool = False
     """True if the plan announces that automatic failover stops. If a site then fails, all hosts may have to wait."""
-    arms_quorum_disk: bool = True
-    """False if ``prepare`` leaves the pair in a state that does not allow a split."""
     is_at_vault: bool = False
     """True if the command runs at oslo. The site of the cell then only selects the peer."""
     backs_up_db: bool = True
@@ -198,6 +197,14 @@ def _has_pair(*states: str) -> Effect:
     return has_pair
 
 
+async def _is_resynced(installation: Installation, site: ManagedSite) -> bool:
+    """Return True if the pair mirrors, or is a quorum disk that has armed itself again with equal replicas."""
+    if await _has_pair("COPY", "PAIR")(installation, site):
+        return True
+    status = await site.status(0)
+    return status.is_armed and not status.flags & (StatusFlag.STALE | StatusFlag.PEER_STALE)
+
+
 def _has_schedule(listing: str) -> Effect:
     async def has_schedule(installation: Installation, site: ManagedSite) -> bool:
         return any(each["name"] == "db" for each in (await installation.query(site, listing))["schedules"])
@@ -251,7 +258,6 @@ def _resync(name: str, line: str, effect: Effect, *sites: str) -> Invocation:
         kinds=PAIRED,
         sites=sites,
         excluded_states=("joining",),
-        arms_quorum_disk=False,
     )
 
 
@@ -419,8 +425,8 @@ INVOCATIONS = [
     Invocation("reload", "config reload"),
     Invocation("split", "pair split db", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=PAIRED),
     Invocation("split-writable", "pair split db --writable", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=_PASSIVE),
-    _resync("resync", "pair resync db", _has_pair("COPY", "PAIR"), "berlin", "paris"),
-    _resync("resync-from", "pair resync db --from berlin", _has_pair("COPY", "PAIR"), "berlin", "paris"),
+    _resync("resync", "pair resync db", _is_resynced, "berlin", "paris"),
+    _resync("resync-from", "pair resync db --from berlin", _is_resynced, "berlin", "paris"),
     Invocation(
         "swap-to",
         "pair swap db --to paris",
@@ -432,7 +438,7 @@ INVOCATIONS = [
     Invocation("swap", "pair swap db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
     Invocation("takeover", "pair takeover db", _serves_as_p_vol, Scope.UNTIL_RECOVERY, kinds=PAIRED),
     Invocation("throttle", "pair throttle db 10MiB", kinds=_ONE_KIND),
-    Invocation("verify", "volume verify db", kinds=PAIRED - {Kind.QUORUM}),
+    Invocation("verify", "volume verify db", kinds=PAIRED),
     Invocation("activate", "volume activate db", kinds=_ONE_KIND, needed_in=()),
     Invocation("fault", "fault db none", kinds=_ONE_KIND, needed_in=()),
     Invocation(
@@ -444,7 +450,6 @@ INVOCATIONS = [
         kinds=PAIRED,
         sites=("berlin",),
         excluded_states=(*_MIRRORING, "host-at-unreachable-peer", "host-dead", *_TRANSFERRING),
-        arms_quorum_disk=False,
     ),
     Invocation("cci-split", "cci pairsplit db", _has_pair("PSUS"), Scope.UNTIL_RECOVERY, kinds=_PASSIVE),
     _resync("cci-swap", "cci pairresync db --swap", _serves_as_p_vol, "paris"),

@@ -8,6 +8,7 @@ from functools import partial
 
 from storage_model.pair.record import MIRRORED_STATES, PairRecord
 from storage_model.pair.states import PairRole, PairState, Side
+from target.replication.replica.replica import Replica
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.backups import Backups
 from tests.simulation.changes import grow_volumes
@@ -30,6 +31,13 @@ _HEALING_SECONDS = 120.0
 _PAIRED_FIRST = 0.8
 """Fraction of runs in which the pairs reach PAIR before any write or fault."""
 _HOSTS = (("host-a", "array-a"), ("host-b", "array-b"), ("host-c", "array-b"))
+
+
+def _is_settled(replica: Replica) -> bool:
+    """Return True in PAIR, unless a quorum disk lacks a live owner. That must be armed, with equal replicas."""
+    if replica.record.committed.should_arm or replica.owner.is_logged_out:
+        return replica.state is PairState.PSUS and replica.record.was_in_sync and not replica.has_unsynced_data
+    return replica.state is PairState.PAIR
 
 
 class ActivePassiveCluster:
@@ -74,7 +82,13 @@ class ActivePassiveCluster:
             for index, (name, array) in enumerate(_HOSTS)
         )
         self.operator = Operator(
-            self.random, self.journal, self.registers, self.ledger, self._habits(features.force), features.pairs
+            self.random,
+            self.journal,
+            self.registers,
+            self.ledger,
+            self._habits(features.force),
+            features.pairs,
+            self._is_settled,
         )
         self.operator.rewrite_in_place = self._rewrite_in_place
         self.operator.accept_incomplete = sites.images.accept_incomplete
@@ -284,7 +298,7 @@ class ActivePassiveCluster:
                 host.challenge()
 
     async def _settle(self) -> None:
-        """Wait until all pairs have been idle in PAIR for three polls, after all faults are repaired."""
+        """Wait until all pairs have been idle in PAIR, or armed, for three polls, after all faults are repaired."""
         self.journal.note("everything is healed")
         end = self.loop.time() + _HEALING_SECONDS
         quiet = 0
@@ -299,6 +313,9 @@ class ActivePassiveCluster:
     def _named(self) -> Iterator[tuple[str, SimulatedArray]]:
         return ((array.name, array) for array in self.arrays)
 
+    def _is_settled(self, pair: str) -> bool:
+        return all(pair in array.controls and _is_settled(array.controls[pair].replica) for array in self.arrays)
+
     def _mirroring(self) -> bool:
         controls = [control for array in self.arrays for control in array.controls.values()]
         idle = all(volume.idle for array in self.arrays for volume in array.disk.volumes.values())
@@ -306,7 +323,7 @@ class ActivePassiveCluster:
             idle
             and len(controls) == 2 * len(self.features.pairs)
             and all(
-                control.replica.state is PairState.PAIR
+                _is_settled(control.replica)
                 and not control.replica.is_in_doubt
                 and control.replica.is_connected
                 and control.replica.size_bytes == control.replica.volume.size_bytes

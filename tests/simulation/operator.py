@@ -62,7 +62,7 @@ class Habits:
 
 
 class Operator:
-    """An operator with a session to each array. While ``calm`` is set, it only brings pairs to PAIR."""
+    """An operator with a session to each array. While ``calm`` is set, it only resyncs pairs that are not settled."""
 
     def __init__(
         self,
@@ -72,8 +72,10 @@ class Operator:
         ledger: Ledger,
         habits: Habits,
         pairs: tuple[str, ...],
+        is_settled: Callable[[str], bool],
     ) -> None:
         self.calm = False
+        self._is_settled = is_settled
         self.rewrite_in_place: Callable[[str], None] = lambda pair: None
         """Callback that rewrites a pair's volumes in place at both arrays, to clear lost writes."""
         self.accept_incomplete: Callable[[str], None] = lambda array: None
@@ -266,6 +268,8 @@ class Operator:
 
     async def _resync(self, array: str, pair: str, status: PairStatus) -> None:
         if self._habits.stays and not self.calm and status.role is PairRole.S_VOL:
+            return
+        if self.calm and self._is_settled(pair):
             return
         chance = self._random.random()
         if not self.calm and chance > (self._habits.resync if pair == "quorum0" else self._habits.swap):

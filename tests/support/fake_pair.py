@@ -21,6 +21,9 @@ class FakePair:
     def check_current(self, access: Any) -> None:
         pass
 
+    def on_nexus_lost(self, nexus: ITNexus) -> None:
+        pass
+
     def check_capacity(self) -> None:
         pass
 

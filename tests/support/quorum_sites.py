@@ -75,5 +75,4 @@ async def quorum_sites(directory: Path, options: str = "") -> AsyncIterator[Quor
     async with ManagedSites(directory, has_witness=False) as sites, AsyncExitStack() as cleanup:
         running = QuorumSites(sites, cleanup)
         await running.run(f"volume add quorum 16M --active-passive --quorum {options}")
-        await running.run("pair split quorum")
         yield running

@@ -38,6 +38,7 @@ NUMBERS = {
 _AREAS = {
     r"storage_model\.(standards|options\.(?!token)|formats)|target\.(cli|iscsi|runtime|testing|scsi\.(?!unit))": (),
     r"target\.ceph": ("ceph",),
+    r"storage_model\.pair\.request": ("link",),
     r"storage_model\.(pair|reservations|nexus|release|management\.catalog)": ("state", "link"),
     r"target\.(replication\.witness\.key_file|management\.setup\.witness_service)": ("witness",),
     r"storage_model\.(protocol|health|management|options\.token)|target\.replication": ("link",),

@@ -45,7 +45,7 @@ class RestoredPairs:
         others = [each for each in group if each.replica.is_member and each not in paired]
         self.paired = paired
         self.controls = paired + others if is_stretched else paired
-        self.armed = [each for each in self.controls if _should_arm(each.replica)]
+        self._armed = [each for each in self.controls if _should_arm(each.replica)]
         """The quorum disks that the resync arms again."""
         self._is_whole_group = is_stretched or not others
         self.to_resync: Sequence[PairControl] = ()
@@ -63,7 +63,7 @@ class RestoredPairs:
         deadline = clock() + SETTLE_SECONDS
         while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
             replica, problem = control.replica, ""
-            if all(each.replica.state is not PairState.COPY for each in self.controls):
+            if not any(each.replica.state is PairState.COPY or each.replica.awaits_arming for each in self.controls):
                 _check_usable(replica, can_swap=self._is_whole_group)
                 verb = PairVerb.SPLIT if replica.role is PairRole.P_VOL else PairVerb.SWAP_RESYNC
                 states = {each.replica.state for each in self.controls}
@@ -113,7 +113,7 @@ class RestoredPairs:
             for control in self._restored:
                 if (replica := control.replica).role is not PairRole.SMPL:
                     ranges = await list_changes(replica.identity.volume_name)
-                    pending = replica.record.pending_restore or PendingRestore(should_arm=control in self.armed)
+                    pending = replica.record.pending_restore or PendingRestore(should_arm=control in self._armed)
                     was_peer_stale = control.serial in replica.record.ahead
                     await replica.save_pending_restore(
                         replace(pending, was_peer_stale=was_peer_stale, is_aborted=False)
@@ -220,7 +220,8 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     name, peer, case = replica.identity.name, replica.sites.peer, classify_access(replica)
     if replica.state is PairState.COPY:
         return
-    if replica.role is PairRole.S_VOL and replica.state is not PairState.PAIR:
+    is_swappable = replica.state is PairState.PAIR or (replica.is_armed and replica.can_verify)
+    if replica.role is PairRole.S_VOL and not is_swappable:
         raise UserError(
             f"pair {name} is suspended, and this site has its secondary",
             fix=f"first resync it (see pairvol health) or, if {peer} is lost, run pairvol pair takeover {name} --force",
@@ -259,6 +260,8 @@ def check_snapshot_point(replicas: Sequence[Replica]) -> None:
                 f"the replica of pair {replica.identity.name} at this site is inconsistent: {reason}",
                 fix="wait until it is in sync, or take the snapshot at the other site with --site",
             )
+    # Arming splits a quorum disk without its group, and no data volume depends on the order of its writes.
+    replicas = [each for each in replicas if not (each.identity.is_won_by_claim and each.state is PairState.PSUS)]
     if first := next(filter(is_left_behind, replicas), None):
         for other in replicas:
             if other is not first and not (is_left_behind(other) and was_suspended_with(first.record, other.record)):

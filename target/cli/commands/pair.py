@@ -90,7 +90,7 @@ _SITE_ADVICE = dict.fromkeys(("--site", "--to", SURPLUS_WORD), "this command at 
 _CCI_OPTIONS = {"-g": "NAME", "-d": "NAME --single"}
 
 _IS_REACHED: dict[str, Callable[[PairStatus], bool]] = {
-    "in-sync": lambda status: status.state is PairState.PAIR,
+    "in-sync": lambda status: status.is_settled,
     "protected": lambda status: status.protection is Protection.PROTECTED,
     "copying": lambda status: status.state is PairState.COPY,
     "split": lambda status: status.state is PairState.PSUS,
@@ -266,7 +266,7 @@ async def _resync(session: IscsiSession, units: list[PairUnit], args: argparse.N
     if args.wait and not args.dry_run:
         units = await follow_progress(session, units, args, is_copying_or_verifying)
         for status in (unit.status for unit in units):
-            if status.state is not PairState.PAIR and not status.is_armed:
+            if not status.is_settled:
                 return report.fail(
                     status.volume_name, NOT_REACHED, f"it is now {status.state_name}; see pairvol health"
                 )

@@ -28,6 +28,7 @@ from storage_model.management.volumes import (
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from storage_model.protocol.pair_status import ARMED
 from target.cli.array_view import format_table
 from target.cli.client import ClientCommand, array_command, print_plan, print_result
 from target.cli.command import SURPLUS_WORD
@@ -141,7 +142,7 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
 
 
 def _get_exit_status(result: VolumeResult) -> int:
-    return OK if result.state in (None, PairState.PAIR.label) else NOT_REACHED
+    return OK if result.state in (None, PairState.PAIR.label, ARMED) else NOT_REACHED
 
 
 def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
@@ -160,6 +161,8 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
         lines.append("protected: if either site is lost, the other takes over")
     elif result.state == PairState.PAIR.label:
         lines.append(f"{result.state}: both sites have all data")
+    elif result.state == ARMED:
+        lines.append(f"{result.state}: the next RESERVE through a shim wins the quorum disk")
     return "\n".join(lines)
 
 

@@ -100,7 +100,7 @@ def _check_can_schedule(context: Context, name: str, schedules: Mapping[str, Sch
     members[0].config.check_not_in_vault()
     if array.peer is not None:
         release = array.peer.release.latest
-        if release is not None and max(release.link_protocols, default=0) < SCHEDULES_VERSION:
+        if array.peer.release.predates(SCHEDULES_VERSION):
             raise UserError(f"{peer} runs {release}, which has no schedules", fix=f"upgrade {peer} first")
         if name in schedules and members[0].pair is None and schedules[name].site != array.config.serial:
             raise UserError(f"a volume {name} at {peer} has this schedule", fix="end that schedule first")

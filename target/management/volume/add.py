@@ -20,6 +20,7 @@ from storage_model.management.volumes import VolumeAddRequest, VolumeAtSite, Vol
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_status import ARMED
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.configuration.config import ArrayConfig
@@ -703,9 +704,10 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
         is_copying = replica.state is PairState.COPY and replica.is_connected
         if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
             is_protected = replica.protection is Protection.PROTECTED
-            return replace(result, state=replica.state.label, is_protected=is_protected, warning=warning)
+            state = ARMED if control.status().is_armed else replica.state.label
+            return replace(result, state=state, is_protected=is_protected, warning=warning)
         text = f"waiting: {replica.protection.describe(replica.sites.peer)}"
-        if replica.state is not PairState.PAIR:
+        if replica.state is not PairState.PAIR or replica.awaits_arming:
             text = build_pair_status(replica).state_name
         await wait.pause(text, has_advanced=is_copying)
 
@@ -717,6 +719,10 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
         return f"not replicated, because {config.peer_site_name} is not connected; see pairvol health", 0.0
     if replica.state is PairState.SMPL:
         return "not replicated, because another command has deleted the pair; see pairvol health", 0.0
+    if replica.awaits_arming:
+        return "no host can win the quorum disk, because it is not armed yet; see pairvol health", SETTLE_SECONDS
+    if build_pair_status(replica).is_armed:
+        return "", 0.0
     if replica.state is PairState.PSUS:
         return f"not replicated, because the pair is split; run pairvol pair resync {replica.identity.name}", 0.0
     if replica.state is not PairState.PAIR:

@@ -18,9 +18,7 @@ from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.stores import VOLUME_REPLACE, ReplaceRequest, ReplaceResult
-from storage_model.pair.record import PairRefused
-from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.pair.states import PairRole, PairState
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
@@ -108,8 +106,6 @@ async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceRe
         result = await site.run(replace_store, _Order(pair.name, request.file, plan.losses))
     context.progress(f"{result.site}: the replica of {result.name} is in {result.file}")
     control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
-    if result.was_armed and not request.no_wait:
-        await _arm(control)
     return replace(result, state=control.status().state.label)
 
 
@@ -418,7 +414,8 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
         control = _require_control(context, name)
         status, is_copying = build_pair_status(control.replica), control.replica.state is PairState.COPY
         if not is_copying:
-            if status.state in (PairState.PAIR, PairState.PSUS) and not control.replica.record.rolled_back:
+            is_done = status.state in (PairState.PAIR, PairState.PSUS) and not control.replica.awaits_arming
+            if is_done and not control.replica.record.rolled_back:
                 return control
             if wait.idle_seconds > SETTLE_SECONDS:
                 if control.replica.state is PairState.PAIR:
@@ -427,14 +424,3 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
                 raise UserError(problem, fix="see pairvol health for the cause")
         done = f", {status.copy_percent}% done" if is_copying and status.is_progress_known else ""
         await wait.pause(f"{name}: copying{done}", has_advanced=is_copying)
-
-
-async def _arm(control: PairControl) -> None:
-    try:
-        await control.request(PairRequest(PairVerb.SPLIT, control.serial))
-    except PairRefused as refused:
-        name = control.replica.identity.name
-        raise UserError(
-            f"the quorum disk is rebuilt but not armed: {refused.describe(control.replica.sites)}",
-            fix=f"run pairvol pair split {name}",
-        ) from None

@@ -125,7 +125,7 @@ class PairControl:
         self.reservations = reservations
         self.pair = Pair(replica, reservations, unit, group.wait_for)
         self.lu_sync = self.pair.lu_sync
-        self.quorum_owner = QuorumOwner(self.pair, group.requests)
+        self.quorum_owner = QuorumOwner(self.pair, group.requests, group.wait_for)
         self.growth = Growth(self.pair, group.requests)
         self.forwarding = self.pair.forwarding
         self.before_resync: Callable[[PairControl, PairRequest], Awaitable[PairRequest]] | None = None
@@ -319,6 +319,11 @@ class PairControl:
         """Handle a successful SCSI-2 RELEASE: if ``nexus`` owns the quorum volume, end its ownership."""
         await self.quorum_owner.on_released(nexus)
 
+    def on_nexus_lost(self, nexus: ITNexus) -> None:
+        """Challenge the owner of the quorum volume if ``nexus``, whose last command has ended, was its session."""
+        if nexus == self.replica.owner.current:
+            self.quorum_owner.arming.challenge()
+
     async def withdraw(self, nexus: ITNexus) -> None:
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out."""
         await self.quorum_owner.withdraw(nexus)
@@ -326,8 +331,10 @@ class PairControl:
     async def replicate_unit_change(self, change: UnitChange) -> None:
         """Replicate a parameter change or a reset to the peer.
 
-        A reset also releases a replicated SCSI-2 reservation, or challenges the owner of a stretched quorum volume.
+        A reset also releases a replicated SCSI-2 reservation, or challenges the owner of a quorum volume.
         """
+        if change.reset is not None:
+            self.quorum_owner.arming.challenge()
         reserve_update = self.reservations.record.scsi2_reserve_update
         await self.lu_sync.replicate(change)
         if change.reset is not None and reserve_update is not None:
@@ -352,12 +359,12 @@ class PairControl:
         """Start comparing the replicas in the background, and return the live progress.
 
         Regions that differ are stored for an operator's resync. Raises PairRefused unless this array has the P-VOL,
-        the pair is in PAIR, and no other verify is running.
+        the pair is in PAIR or armed, and no other verify is running.
         """
         replica = self.replica
         if replica.role is PairRole.S_VOL:
             raise PairRefused(Refusal.IS_S_VOL, "run the verify at the primary site")
-        if replica.state is not PairState.PAIR:
+        if not replica.can_verify:
             raise PairRefused(_VERIFY_REFUSALS[replica.state])
         if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
             raise PairRefused(Refusal.BUSY, "a verify is already running")
@@ -429,7 +436,7 @@ class PairControl:
         elif frame.type is FrameType.READY:
             reply = await self._handle_ready(ReadyFlag(frame.flags))
         elif frame.type is FrameType.UNIT_CHANGE:
-            reply = await self.lu_sync.handle_change(frame)
+            reply = await self._handle_unit_change(UnitChange.decode(frame.payload))
         elif frame.type is FrameType.FORWARD:
             reply = await self.forwarding.handle_command(frame)
         elif frame.type is FrameType.CONFIRM:
@@ -450,6 +457,13 @@ class PairControl:
                 replica.link.send(reply)
         else:
             replica.link.send(reply)
+
+    async def _handle_unit_change(self, change: UnitChange) -> Frame:
+        if change.challenged_epoch is None:
+            await self.lu_sync.handle_change(change)
+        else:
+            self.quorum_owner.arming.challenge(change.challenged_epoch)
+        return Frame(FrameType.ANSWER)
 
     async def _handle_ready(self, flags: ReadyFlag) -> Frame:
         """Answer the peer's query whether the local volume can be paired."""
@@ -496,12 +510,14 @@ class PairControl:
         """
         self.replica.detach(self.group.replicas.make_detached(self.replica))
         self.pair.resync.stop()
+        self.quorum_owner.arming.stop()
 
     def continue_from(self, before: "PairControl") -> None:
         """Take over the connection and the change lock of ``before``, which was abandoned. The peer notices nothing."""
         self.inherit_from(before)
         self.replica.succeed(before.replica)
         self.pair.handshake.continue_from(before.pair.handshake)
+        self.quorum_owner.arming.challenge()  # as after a restart
 
     async def stop(self) -> None:
         """Cancel the pair's background tasks and wait for them."""

@@ -144,8 +144,7 @@ class Growth:
     def is_possible(self) -> bool:
         """True if the state of the pair lets its leader enlarge it. A restore may write to the added range."""
         replica, record = self._replica, self._replica.record
-        awaits_epoch = record.committed.should_arm or record.committed.is_joining
-        is_settled = replica.state in (PairState.PAIR, PairState.PSUS) and not awaits_epoch
+        is_settled = replica.state in (PairState.PAIR, PairState.PSUS) and not record.committed.is_joining
         has_fault = record.rolled_back or record.disk_failed or replica.group.is_partitioned
         return replica.is_connected and is_settled and not (has_fault or replica.hooks.is_busy())
 

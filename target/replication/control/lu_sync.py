@@ -98,12 +98,8 @@ class LuSync:
                 )
         return 0
 
-    async def handle_change(self, frame: Frame) -> Frame:
-        """Apply a mode page change, start, stop or reset from the peer to the local LU, and return the reply frame.
-
-        Raises RemoteProtocolError.
-        """
-        change = UnitChange.decode(frame.payload)
+    async def handle_change(self, change: UnitChange) -> None:
+        """Apply a mode page change, start, stop or reset from the peer to the local LU."""
         async with self._receive_lock:
             if self._replica.role is not PairRole.SMPL:
                 self._reconcile()  # a held state is older, and would undo the change after the local handshake
@@ -112,7 +108,6 @@ class LuSync:
                 self._apply(change.parameters)
                 if self._replica.role is PairRole.P_VOL:
                     self._send_state()  # the peer's change may have crossed a local one
-        return Frame(FrameType.ANSWER)
 
     # Reconnection and epoch changes
 

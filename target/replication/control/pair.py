@@ -36,7 +36,7 @@ class Pair:
         self.intent_cleaner = IntentCleaner(replica.dirty, self.p_vol, self.tasks)
         self.forwarding = CommandForwarder(replica, self.p_vol, self.s_vol, unit)
         self.lu_sync = LuSync(replica, unit, self.tasks, wait_for)
-        self.resync = Resync(replica, self.p_vol, self.tasks, lambda value: self.on_copy_done(value))
+        self.resync = Resync(replica, self.p_vol, self.tasks, lambda: self.update_quorum())
         self.reserve_holder = ReserveHolder(replica, reservations, self.tasks, wait_for)
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
         self.last_s_vol_epoch = -1
@@ -44,18 +44,16 @@ class Pair:
         self.last_wwid_epoch = -1
         """The latest epoch since the array's start in which the replica had a new WWID."""
         self._wwid = replica.wwid
-        self.release_if_withdrawn: Callable[[], None] = lambda: None
-        """Callback that releases the quorum volume if its owner is a local nexus that has withdrawn its claim."""
+        self.update_quorum: Callable[[], None] = lambda: None
+        """Callback that releases or arms a quorum disk in the background, if the state of the pair calls for that."""
         self.start_growth: Callable[[], None] = lambda: None
         """Callback that enlarges the pair in the background if both volumes are larger than it."""
-        self.on_copy_done: Callable[[PairEpoch], None] = lambda value: None
-        """Callback for the transition COPY -> PAIR; receives the epoch that started the copy."""
 
     def on_epoch_applied(self, value: PairEpoch) -> None:
         """Start the work that follows the commit of a pair change, whose epoch is ``value``.
 
         Where applicable, this starts the copy, clears the reservations of a deleted pair, exchanges mode pages with the
-        peer, and releases a quorum volume whose new owner has already withdrawn its claim.
+        peer, and releases or arms a quorum disk.
         """
         if self.replica.role is PairRole.S_VOL:
             self.last_s_vol_epoch = value.epoch
@@ -64,7 +62,7 @@ class Pair:
         self.resync.start(value)
         self.reservations.on_epoch_applied()
         self.lu_sync.on_epoch_applied()
-        self.release_if_withdrawn()
+        self.update_quorum()
         self.start_growth()
 
     async def resolve_reservations(self) -> None:

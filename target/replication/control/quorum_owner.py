@@ -6,14 +6,18 @@ and the volume is released as soon as a nexus with a withdrawn claim turns out t
 
 import logging
 from asyncio import create_task
+from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import PairEpoch, PairRefused
+from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairVerb, Refusal
+from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
+from target.replication.control.arming import Arming
 from target.replication.control.pair import Pair
 from target.replication.control.requests import Requests
+from target.runtime.background_tasks import WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
 
@@ -21,12 +25,13 @@ log = logging.getLogger("pairvol.pair")
 class QuorumOwner:
     """Claims and releases one quorum volume on behalf of this array's hosts."""
 
-    def __init__(self, pair: Pair, requests: Requests) -> None:
+    def __init__(self, pair: Pair, requests: Requests, wait_for: WaitWithTimeout[None]) -> None:
         self._pair = pair
         self._replica = pair.replica
         self._requests = requests
-        pair.release_if_withdrawn = self._release_if_withdrawn
-        pair.on_copy_done = self._split_if_armed
+        self._wait_for = wait_for
+        self.arming = Arming(pair, requests)
+        pair.update_quorum = self._update
 
     async def claim(self, request: PairRequest) -> int:
         """Execute a resync, swap resync or takeover that makes ``request.claim`` the owner.
@@ -41,7 +46,12 @@ class QuorumOwner:
             if name is None:
                 raise PairRefused(Refusal.OWNED, "the owner's host now uses another I_T nexus")
             request = replace(request, claim=name)
+        is_renewal = self._is_owner(name)
+        if is_renewal:
+            self.arming.on_renewed()  # first, to stop a split that is not prepared yet
         epoch = await self._request(request)
+        if is_renewal:
+            self.arming.on_renewed()  # on an armed disk, the owner has won a new epoch
         await replica.save_withdrawn()  # a stale withdrawal on disk would revoke the ownership after a restart
         return epoch
 
@@ -53,6 +63,19 @@ class QuorumOwner:
         name = self._replica.owner.resolve(nexus)
         if name is not None and (self._is_owner(name) or self._replica.is_in_doubt):
             await self._withdraw(name)
+            await self._wait_until_armed()
+
+    async def _wait_until_armed(self) -> None:
+        """Wait briefly for a copy and the split that follows it, so that a RESERVE right after a RELEASE can win."""
+        replica = self._replica
+        if not replica.awaits_arming:
+            return
+        waiting = create_task(replica.group.changes.wait_until(lambda: not replica.awaits_arming))
+        try:
+            with suppress(TimeoutError):
+                await self._wait_for(waiting, COMMIT_TIMEOUT_SECONDS)
+        finally:
+            waiting.cancel()
 
     async def withdraw(self, nexus: ITNexus) -> None:
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out.
@@ -65,7 +88,11 @@ class QuorumOwner:
             await self._withdraw(name)
 
     def on_restart(self) -> None:
-        """Withdraw a local claim that was in doubt when the array stopped, because its host never received GOOD."""
+        """Withdraw a local claim that was in doubt when the array stopped, because its host never received GOOD.
+
+        Also challenge the owner, because the array may have lost an earlier challenge.
+        """
+        self.arming.challenge()
         replica = self._replica
         prepared, committed = replica.record.prepared, replica.record.committed
         claimant = prepared.owner if prepared is not None else None
@@ -97,6 +124,10 @@ class QuorumOwner:
                     )
                 return
 
+    def _update(self) -> None:
+        self._release_if_withdrawn()
+        self.arming.update()
+
     def _release_if_withdrawn(self) -> None:
         owner = self._replica.record.committed.owner
         if owner is not None and owner.nexus in self._replica.saving.withdrawn_claims and self._is_owner(owner.nexus):
@@ -104,24 +135,6 @@ class QuorumOwner:
 
     def _is_owner(self, nexus: ITNexus) -> bool:
         return self._replica.record.committed.is_owned_by(self._replica.identity.serial, nexus)
-
-    def _split_if_armed(self, value: PairEpoch) -> None:
-        """After a copy, split the quorum pair if its owner released it before the replicas were in sync.
-
-        The split lets hosts at both sites race for the next RESERVE. ``value`` is the epoch that started the copy.
-        """
-        if value.should_arm:
-            self._pair.tasks.add(create_task(self._split_armed(value.epoch)))
-
-    async def _split_armed(self, epoch: int) -> None:
-        try:
-            await self._request(PairRequest(PairVerb.SPLIT, self._replica.identity.serial, expected_epoch=epoch))
-        except PairRefused as error:
-            log.warning(
-                "pair %s: split after the owner's RELEASE failed: %s; the pair is not armed for the next RESERVE",
-                self._replica.identity.name,
-                error.describe(self._replica.sites),
-            )
 
     async def _request(self, request: PairRequest) -> int:
         return await self._requests.request(self._replica.identity.name, request)

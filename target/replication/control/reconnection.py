@@ -92,7 +92,7 @@ class Reconnection:
             agreed = bool(pairs) and await self._reconcile(pairs, {name: statuses[name] for name in pairs})
         await self._resolve_in_doubt(pairs)
         for pair in self._without_removed(pairs).values():
-            pair.release_if_withdrawn()
+            pair.update_quorum()
             pair.start_growth()
             pair.reserve_holder.release_if_orphaned()
         # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.

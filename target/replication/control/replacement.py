@@ -181,10 +181,7 @@ class Replacement:
         offline = {name: self._store.load_pair(name) for name in peer.offline_pairs}
         if offline:
             await self._store.save_pairs(
-                {
-                    name: with_empty_peer(record, self._serials, is_quorum=False, rebuild=rebuild)
-                    for name, record in offline.items()
-                }
+                {name: with_empty_peer(record, self._serials, rebuild=rebuild) for name, record in offline.items()}
             )
         for group in peer.groups:
             await self._mark_peer_empty(group, rebuild=rebuild)
@@ -202,12 +199,7 @@ class Replacement:
         replicas = group.replicas
 
         def change(records: RecordsByPair) -> RecordsByPair:
-            return {
-                name: with_empty_peer(
-                    record, self._serials, is_quorum=replicas[name].identity.is_won_by_claim, rebuild=rebuild
-                )
-                for name, record in records.items()
-            }
+            return {name: with_empty_peer(record, self._serials, rebuild=rebuild) for name, record in records.items()}
 
         replicas.wake_waiters()
         async with replicas.lock(replicas):  # writes are not drained, because one may hang on a dead disk

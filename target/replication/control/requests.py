@@ -121,6 +121,9 @@ class Requests:
             replica.saving.renew_claim(claim)
             return replica.record.committed.epoch
         change = replace(self._make_change(replica, request), precondition=precondition)
+        if claim is not None and _is_renewal_during_arming(replica, request):
+            replica.saving.renew_claim(claim)
+            return await self._lead(change)  # waits for the split, and then competes like any other claim
         # Refuse locally what the transition table (Figure 4) forbids; that needs no round trip.
         asked = proposed_epochs(self._name, self._effective_records(change), addressed, request, _check_transition)
         if claim is not None:
@@ -484,6 +487,12 @@ def _may_restore(request: PairRequest) -> bool:
 
 def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:
     return keeps_ownership(replica.record, request, replica.saving.pending_epoch or replica.record.prepared)
+
+
+def _is_renewal_during_arming(replica: Replica, request: PairRequest) -> bool:
+    """Return True for the owner's claim while the split that arms its quorum disk can no longer be stopped."""
+    coming = replica.saving.pending_epoch or replica.record.prepared
+    return coming is not None and coming.should_arm and coming.is_owned_by(request.serial, request.claim)
 
 
 def _check_not_superseded(replica: Replica, request: PairRequest) -> None:

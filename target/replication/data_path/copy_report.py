@@ -36,7 +36,7 @@ async def handle_report(replica: Replica, frame: Frame) -> None:
     def merge(record: PairRecord) -> Extents:
         if record.committed.epoch != frame.epoch or record.state is PairState.SMPL:
             return record.mismatches
-        if replica.role is PairRole.S_VOL and record.state is PairState.PAIR:
+        if replica.role is PairRole.S_VOL and replica.can_verify:
             return report.mismatches  # a verify may have found regions equal again
         return cover_extents([*record.mismatches, *report.mismatches])
 

@@ -180,7 +180,8 @@ class SecondaryVolume:
                 return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
             if frame.type is not FrameType.STATE:
                 states = _GROWING_STATES if frame.flags & _GROWTH else MIRRORED_STATES
-                if replica.state not in (_PROBED_STATES if frame.type is FrameType.DISK_PROBE else states):
+                is_expected = replica.state in (_PROBED_STATES if frame.type is FrameType.DISK_PROBE else states)
+                if not (is_expected or (frame.type in (FrameType.DIGEST, FrameType.HOLES) and replica.can_verify)):
                     return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
                 replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
             return await self._execute(frame)

@@ -32,6 +32,14 @@ class UnitNexuses(Protocol):
         """Reserve the logical unit for ``nexus`` as a RESERVE would, unless it is already reserved."""
         ...
 
+    def drop_reservation(self, nexus: ITNexus) -> None:
+        """Release the SCSI-2 reservation of the logical unit if ``nexus`` holds it."""
+        ...
+
+    def set_quorum_owner(self, initiator_name: str | None) -> None:
+        """Name the host that another host's SCSI-2 reservation does not exclude."""
+        ...
+
     def ping(self, nexus: ITNexus) -> None:
         """Check that the initiator of ``nexus`` is alive. Its session is closed if it does not respond."""
         ...
@@ -64,6 +72,17 @@ class OwnerNexus:
         """
         if owner != self.recorded:
             self.recorded = self.current = owner
+            self._nexuses.set_quorum_owner(None if owner is None else owner.initiator_name)
+
+    @property
+    def is_logged_out(self) -> bool:
+        """True if the owner is at this array, and no session acts for it."""
+        return self.current is not None and not self._nexuses.is_active(self.current)
+
+    def drop_reservation(self) -> None:
+        """Release the owner's SCSI-2 reservation, as a reset does. The ownership stays."""
+        if self.current is not None:
+            self._nexuses.drop_reservation(self.current)
 
     def resolve(self, nexus: ITNexus) -> ITNexus | None:
         """Return the nexus under which the host of ``nexus`` appears in the pair's epochs.

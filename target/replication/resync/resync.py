@@ -25,8 +25,8 @@ _EXACT, _COARSE = b"\0", b"\1"
 class Resync:
     """Prepares the dirty bitmap for each change of one pair, and starts and stops the pair's background copy.
 
-    Call :meth:`prepare` and :meth:`start` with the replica's change lock held. ``on_copy_done`` is called with the
-    epoch that started a copy, once that copy has brought the pair to PAIR.
+    Call :meth:`prepare` and :meth:`start` with the replica's change lock held. ``on_copy_done`` is called once a
+    copy has brought the pair to PAIR.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class Resync:
         replica: Replica,
         primary: PrimaryVolume,
         tasks: BackgroundTasks,
-        on_copy_done: Callable[[PairEpoch], None],
+        on_copy_done: Callable[[], None],
     ) -> None:
         self._replica = replica
         self._primary = primary
@@ -163,7 +163,7 @@ class Resync:
                 await replica.suspend(f"cannot save the state 'in sync': {error}")
                 return
             await self._send_state(value.epoch, PairState.PAIR)
-        self._on_copy_done(value)
+        self._on_copy_done()
 
     async def _send_state(self, epoch: int, state: PairState) -> None:
         replica = self._replica

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, contextmanager
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, cover_extents, find_gaps, subtract_extent
 from storage_model.pair.record import PairRecord
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import PairRole
 from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.volume import VolumeError
 from target.replication.data_path.comparison import find_differences
@@ -35,7 +35,7 @@ MAX_RETRIED_PIECES = 1024
 
 
 class VerifyTask:
-    """One verification pass over the volume. It runs at the P-VOL's array while the pair is in PAIR."""
+    """One verification pass over the volume. It runs at the P-VOL's array while the pair is in PAIR or armed."""
 
     def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
         self._replica = replica
@@ -78,7 +78,7 @@ class VerifyTask:
             if (
                 replica.record.committed.epoch != self._epoch
                 or replica.role is not PairRole.P_VOL
-                or replica.state is not PairState.PAIR
+                or not replica.can_verify
             ):
                 raise LinkDown("the pair changed during the verification")
             yield
@@ -142,11 +142,13 @@ class VerifyTask:
         replica, clock = self._replica, self._replica.copy.throttle.clock
         pieces = -(-len(regions) // PIECE_REGIONS)
         in_flight, started_at = self._window.on_sent(pieces), clock()
-        differing = [offset // REGION_BYTES for offset in await find_differences(replica, regions, DigestFlag.NONE)]
+        found = [offset // REGION_BYTES for offset in await find_differences(replica, regions, DigestFlag.NONE)]
         self._window.on_acked(pieces, in_flight, clock() - started_at)
+        differing = [each for each in found if not replica.dirty.is_out_of_sync(each)]  # else written while armed
         await self._store_result(start, end, differing)
+        self.progress.busy += len(found) - len(differing)
         self.progress.differing += len(differing)
-        self.progress.compared += len(regions)
+        self.progress.compared += len(regions) - len(found) + len(differing)
         self.progress.speed.add(end - start, clock())
 
     async def _store_result(self, start: int, end: int, differing: list[int]) -> None:

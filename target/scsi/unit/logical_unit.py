@@ -252,6 +252,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Execute a pair-control command and return the resulting epoch. Raises ``PairRefused``."""
         ...
 
+    def on_nexus_lost(self, nexus: ITNexus) -> None:
+        """Challenge the owner of the quorum volume if ``nexus``, whose last command has ended, was its session."""
+        ...
+
     async def withdraw(self, nexus: ITNexus) -> None:
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its host's RESERVE lost or timed out."""
         ...
@@ -563,6 +567,8 @@ class LogicalUnit:
     def release_nexus(self, nexus: ITNexus) -> None:
         """Release the SCSI-2 reservation and the other resources of a nexus whose last command here has ended."""
         self.reservation.drop(nexus)
+        if self.pair is not None:
+            self.pair.on_nexus_lost(nexus)
         self.removal_preventers.discard(nexus)
         self.diagnostic_buffers.remove_nexus(nexus)
         self.copies.clear_finished(nexus)

@@ -1,10 +1,12 @@
 """Hosts that race for the quorum volume with RESERVE through their shims, and write to it."""
 
 import asyncio
+import time
 from random import Random
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
+from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, OwnershipHistory, Request
@@ -28,19 +30,32 @@ class Witness:
 
     def __init__(self, history: OwnershipHistory, journal: Journal) -> None:
         self._history = history
+        self._begun_at: dict[int, float] = {}
+        self._renewed_at = time.monotonic()
+        """The start of the latest RESERVE that got GOOD."""
         self._journal = journal
 
     def begin(self, request: Request, actor: str) -> int:
         number = self._history.begin(request, actor)
+        self._begun_at[number] = time.monotonic()
         self._journal.note(f"#{number}", actor, request.name)
         return number
 
     def end(self, number: int, request: Request, actor: str, answer: Answer) -> None:
         self._journal.note(f"#{number}", actor, request.name, answer.name)
+        self._expire_owner()
         self._judge(self._history.end(number, request, actor, answer))
+        begun_at = self._begun_at.pop(number)
+        if (request, answer) == (Request.RESERVE, Answer.DONE):
+            self._renewed_at = max(self._renewed_at, begun_at)
+
+    def _expire_owner(self) -> None:
+        if time.monotonic() - self._renewed_at >= QUORUM_DEFENCE_SECONDS:
+            self._history.allow_arming()
 
     def settle(self, owner: str | None, armed: bool | None) -> None:
         """Check the owner and armed state that both arrays report against the history."""
+        self._expire_owner()
         self._judge(self._history.settle(owner, armed))
 
     def _judge(self, violation: str) -> None:

@@ -7,7 +7,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused, send_pair_control
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import PairStatus
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import SenseKey
 from target.harness.waiting import wait_until
 from tests.chaos.pairs.cluster_hosts import Witness
@@ -22,6 +22,13 @@ _REPAIR_SECONDS = 30.0
 _THINK_SECONDS = 0.1
 _SPLIT_WRITABLE = 0.25
 _GOOD = {PairRole.P_VOL: PairOption.GOOD_P_VOL, PairRole.S_VOL: PairOption.GOOD_S_VOL}
+
+
+def _is_repaired(status: PairStatus) -> bool:
+    """Return True in PAIR, or for an armed quorum disk whose replicas are equal."""
+    is_equal = status.role is PairRole.S_VOL or not status.differing_bytes
+    is_agreed = StatusFlag.LINK_UP in status.flags and StatusFlag.IN_DOUBT not in status.flags
+    return status.state is PairState.PAIR or (status.is_armed and is_equal and is_agreed)
 
 
 class Operator:
@@ -149,9 +156,9 @@ class Operator:
             tortured.gate.set()
 
     async def _step(self, volume: PairedVolume, random: Random, *, disk_failed: bool) -> bool:
-        """Return True if both arrays report PAIR; otherwise start a resync if needed. Raises SessionError."""
+        """Return True if both replicas are in sync; otherwise start a resync if needed. Raises SessionError."""
         statuses = {name: await site.status(volume) for name, site in self._stage.sites.items()}
-        if all(status.state is PairState.PAIR for status in statuses.values()):
+        if all(map(_is_repaired, statuses.values())):
             return True
         site = random.choice(SITES)
         status = statuses[site]

@@ -109,6 +109,8 @@ class _World:
                 yield self.after(pending, done, owner, True)
             case Request.RESYNC, _Stage.OPEN:
                 yield self.after(pending, done, owner, False)
+                if owner is None:  # the disk arms itself again
+                    yield self.after(pending, done, owner, True)
 
 
 class TooUncertain(PairvolError):
@@ -170,6 +172,11 @@ class OwnershipHistory:
         if request is Request.RESERVE:
             left = {_forget_releases(world, who, number) for world in left}
         return self._keep(left, f"{who}: {request.name} answered {answer.name}")
+
+    def allow_arming(self) -> None:
+        """Record that the disk may have armed itself, because its owner has not renewed. Raises TooUncertain."""
+        worlds = self._reachable()
+        self._worlds = worlds | {_World(world.owner, True, world.pending) for world in worlds}
 
     def settle(self, owner: str | None, armed: bool | None) -> str:
         """Check the state that both arrays report while hosts and operator are idle.

@@ -41,9 +41,10 @@ def test_reserve_that_wins_an_unarmed_pair_is_rejected() -> None:
     assert "owner None, not armed" in SequentialHistory()("a", RESERVE)
 
 
-def test_an_operators_resync_disarms(armed: SequentialHistory) -> None:
-    assert armed("operator", RESYNC) == ""
-    assert armed("a", RESERVE) != ""
+def test_an_operators_resync_disarms_only_a_disk_with_an_owner(armed: SequentialHistory) -> None:
+    assert armed("operator", RESYNC) == armed("a", RESERVE) == ""
+    assert armed("operator", SPLIT) == armed("operator", RESYNC) == ""
+    assert armed("b", RESERVE) != ""
 
 
 def test_a_release_or_a_split_lets_another_host_win(armed: SequentialHistory) -> None:

@@ -269,9 +269,8 @@ async def test_decision_is_described_with_epoch_and_reason() -> None:
     lost = await decide(ScriptedArray([taken], verbs=[refused(Refusal.MIRRORING)]))
     assert describe_decision(lost, HOST, LUN) == (
         f"RESERVE of LUN 3 by {HOST.initiator_port_name}: refused in epoch 6, because the pair is in sync; "
-        f"{OTHER.initiator_port_name} at array 30096 was the owner; if that host is down,"
-        " run pairvol pair split quorum0 so"
-        " that another host can win"
+        f"{OTHER.initiator_port_name} at array 30096 was the owner; to challenge that host,"
+        " reset the LUN and repeat the RESERVE after 4 s"
     )
     passed = await decide(ScriptedArray([status(flags=StatusFlag.NONE)]))
     assert "passed through" in describe_decision(passed, HOST, LUN)

@@ -206,7 +206,7 @@ class Race:
             await pair.recover()
         if a.state is PairState.PSUS:
             await pair.p_vol.do(PairVerb.RESYNC)
-        await pair.until(PairState.PAIR)
+        await pair.until(PairState.PSUS if pair.p_vol.replica.record.committed.should_arm else PairState.PAIR)
         assert {a.role, b.role} == {PairRole.P_VOL, PairRole.S_VOL}
         for lba in LBAS:
             value = await pair.p_vol.read(lba)

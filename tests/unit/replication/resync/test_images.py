@@ -521,6 +521,6 @@ async def test_empty_replacement_of_the_array_that_restored_is_rebuilt(interrupt
     await interrupted.take_over(interrupted.b)
     await interrupted.connect()
     serials = interrupted.a.serial, interrupted.b.serial
-    survivor = with_empty_peer(interrupted.a.members["data"].replica.record, serials, is_quorum=False, rebuild=False)
+    survivor = with_empty_peer(interrupted.a.members["data"].replica.record, serials, rebuild=False)
     adopted = commit_epoch(PairRecord(), survivor.committed)
     assert not carry_image(PairRecord(), adopted, serials[1], is_resynced_with_holder=False).is_restoring

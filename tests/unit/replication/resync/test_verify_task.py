@@ -207,7 +207,7 @@ async def test_verify_requires_p_vol_in_pair_state_and_no_running_verify(pair: P
     await pair.quiet()
     pair.a.control.verify()
     await pair.quiet()
-    await pair.a.do(PairVerb.SPLIT)
+    await pair.a.do(PairVerb.SPLIT, s_vol_writable=True)
     assert refusal(pair.a) is Refusal.ALREADY_SUSPENDED
     await pair.a.do(PairVerb.DELETE)
     assert refusal(pair.a) is Refusal.NOT_PAIRED

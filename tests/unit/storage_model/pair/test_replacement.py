@@ -28,7 +28,7 @@ SURVIVORS = {
 @pytest.mark.parametrize("name", SURVIVORS)
 def test_replacement_cannot_become_the_source_even_by_force(name: str) -> None:
     before, is_automatic = SURVIVORS[name]
-    after = with_empty_peer(before, (A, B), is_quorum=False, rebuild=True)
+    after = with_empty_peer(before, (A, B), rebuild=True)
     value = after.committed
     assert value.epoch > (before.prepared or before.committed).epoch and after.prepared is None
     assert (value.p_serial, value.wwid, value.owner) == (before.committed.p_serial, "wwid", OWNER)
@@ -46,5 +46,7 @@ def test_replacement_cannot_become_the_source_even_by_force(name: str) -> None:
 
 def test_split_pair_stays_split_and_an_armed_quorum_disk_is_armed_again() -> None:
     armed = PairRecord(replace(EPOCH, state=PairState.PSUS, owner=None), PairState.PSUS, was_in_sync=True)
-    after = with_empty_peer(armed, (A, B), is_quorum=True, rebuild=False)
-    assert after.state is PairState.PSUS and after.committed.should_arm
+    after = with_empty_peer(armed, (A, B), rebuild=False)
+    assert after.state is PairState.PSUS
+    rebuild = PairRequest(PairVerb.RECOVER, A, good_side=Side.P_VOL)
+    assert next_epoch(after, rebuild, other_serial=B, quorum=True, p_vol_written=True).should_arm

@@ -220,16 +220,16 @@ def test_split_while_the_p_vol_still_lacks_data_is_refused() -> None:
     assert next_of(record(COPY, source=Side.P_VOL), PairVerb.SPLIT).state is PSUS
 
 
-@pytest.mark.parametrize("state", [COPY, PAIR, PSUS])
+@pytest.mark.parametrize("state", [PAIR, PSUS])
 def test_release_by_the_owner_arms_the_pair(state: PairState) -> None:
     value = next_of(record(state, owner=OWNER_A, s_vol_writable=True), PairVerb.RELEASE, claim=HOST_A)
-    assert (value.state, value.owner, value.should_arm, value.s_vol_writable) == (PSUS, None, False, False)
+    assert (value.state, value.owner, value.should_arm, value.s_vol_writable) == (PSUS, None, True, False)
 
 
-def test_release_while_the_p_vol_still_lacks_data_is_armed_later() -> None:
-    value = next_of(record(COPY, source=Side.S_VOL, owner=OWNER_A), PairVerb.RELEASE, claim=HOST_A)
-    assert (value.state, value.source, value.owner, value.should_arm) == (COPY, Side.S_VOL, None, True)
-    assert not next_of(PairRecord(value, PAIR), PairVerb.SPLIT).should_arm
+@pytest.mark.parametrize("source", [Side.P_VOL, Side.S_VOL])
+def test_release_during_a_copy_is_armed_later(source: Side) -> None:
+    value = next_of(record(COPY, source=source, owner=OWNER_A), PairVerb.RELEASE, claim=HOST_A)
+    assert (value.state, value.source, value.owner, value.should_arm) == (COPY, source, None, True)
 
 
 def test_release_by_a_non_owner_is_refused() -> None:

@@ -1,0 +1,154 @@
+"""Automatic arming of an active/passive quorum disk, so that its cluster needs only RESERVE, RELEASE and resets. [C]
+
+A claim can win only in PSUS (Figure 4). The pair's leader therefore splits the pair as soon as it is in PAIR, if the
+disk has no owner (``PairEpoch.should_arm``) or if a challenge of its owner has expired. The challenge/defence protocol
+is that of Microsoft Cluster Server:
+
+1. A reset, the end of the owner's session or the start of an array *challenges* the owner of the current epoch. The
+   S-VOL's array forwards its challenge to the leader, at once or after the next handshake.
+2. The leader starts a timer, unless it has one. It ignores a challenge from an epoch before the owner's win, because
+   both hosts reset the disk before a race.
+3. A win or a renewal ends the challenge. No other change of the pair does, so it outlasts a link loss and the resync.
+4. After ``QUORUM_DEFENCE_SECONDS`` the challenge has expired, and the leader arms the disk.
+
+Arming keeps the owner. Only a committed claim replaces it, so the clock cannot cause two owners (I3).
+"""
+
+import logging
+from asyncio import Task, create_task
+from contextlib import suppress
+
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.timeouts import ARMING_RETRY_SECONDS, QUORUM_DEFENCE_SECONDS
+from storage_model.protocol.link_frames import FrameType
+from storage_model.protocol.unit_frames import UnitChange
+from storage_model.volume import VolumeError
+from target.replication.control.pair import Pair
+from target.replication.control.requests import Requests
+from target.replication.link.interface import LinkDown
+
+log = logging.getLogger("pairvol.pair")
+
+
+class Arming:
+    """The challenge of one quorum disk's owner, and the split that arms the disk. It is idle for other pairs."""
+
+    def __init__(self, pair: Pair, requests: Requests) -> None:
+        self._replica = pair.replica
+        self._tasks = pair.tasks
+        self._requests = requests
+        self._owner = pair.replica.record.committed.owner
+        self._won_epoch = 0
+        """The latest epoch in which the owner is known to have won or renewed."""
+        self._challenged_epoch: int | None = None
+        """The epoch of the latest challenge, until that is forwarded or starts the timer."""
+        self._timer: Task[None] | None = None
+        self._has_expired = False
+        self._worker: Task[None] | None = None
+
+    @property
+    def is_due(self) -> bool:
+        """True if this array must arm the disk now."""
+        replica = self._replica
+        is_wanted = self._has_expired or replica.record.committed.should_arm
+        return is_wanted and replica.is_leader and replica.is_connected and replica.state is PairState.PAIR
+
+    def challenge(self, epoch: int | None = None) -> None:
+        """Challenge the owner of ``epoch``, by default the current one."""
+        replica = self._replica
+        if replica.identity.is_won_by_claim:
+            self._challenged_epoch = max(self._challenged_epoch or 0, epoch or replica.record.committed.epoch)
+            self.update()
+
+    def on_renewed(self) -> None:
+        """End the challenge, because the owner has sent a RESERVE."""
+        self._end_challenge()
+        self.update()
+
+    def update(self) -> None:
+        """Take the step that is due after a new epoch, the end of a copy or a handshake."""
+        replica = self._replica
+        committed = replica.record.committed
+        if committed.owner != self._owner:
+            self._owner = committed.owner
+            self._end_challenge()
+        if replica.owner.is_logged_out:
+            self._start_timer()
+        if self._challenged_epoch is not None and self._challenged_epoch <= committed.epoch:
+            if committed.owner is None or self._challenged_epoch < self._won_epoch:
+                self._challenged_epoch = None
+            elif replica.is_leader:
+                self._challenged_epoch = None
+                self._start_timer()
+        if self._worker is None and (self.is_due or self._must_forward):
+            self._worker = create_task(self._work())
+            self._tasks.add(self._worker)
+
+    def stop(self) -> None:
+        """Cancel the timer and the split, because another object replaces this one."""
+        for task in (self._timer, self._worker):
+            if task is not None:
+                task.cancel()
+
+    def _end_challenge(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        self._has_expired = False
+        self._won_epoch = self._replica.record.committed.epoch
+
+    def _start_timer(self) -> None:
+        if self._has_expired:
+            self._replica.owner.drop_reservation()
+        elif self._timer is None:
+            self._timer = create_task(self._expire())
+            self._tasks.add(self._timer)
+
+    async def _expire(self) -> None:
+        replica = self._replica
+        await replica.copy.throttle.sleep(QUORUM_DEFENCE_SECONDS)
+        assert self._owner is not None
+        log.warning(
+            "pair %s: owner %s sent no RESERVE for %g s after a reset, a restart or the end of its session;"
+            " the quorum disk is armed as soon as both replicas are in sync",
+            replica.identity.name,
+            self._owner.describe(replica.sites),
+            QUORUM_DEFENCE_SECONDS,
+        )
+        self._timer = None
+        self._has_expired = True
+        replica.owner.drop_reservation()  # a reset at the peer has left it, and it would exclude local challengers
+        self.update()
+
+    @property
+    def _must_forward(self) -> bool:
+        return self._challenged_epoch is not None and self._replica.is_connected and not self._replica.is_leader
+
+    async def _work(self) -> None:
+        try:
+            while self.is_due or self._must_forward:
+                await (self._arm() if self.is_due else self._forward())
+        finally:
+            self._worker = None
+
+    async def _arm(self) -> None:
+        replica = self._replica
+        request = PairRequest(PairVerb.SPLIT, replica.identity.serial, replica.record.committed.epoch, should_arm=True)
+        with suppress(PairRefused, VolumeError):  # Requests has logged the cause
+            await self._requests.request(replica.identity.name, request, lambda: self.is_due)
+            return
+        if self.is_due:
+            await replica.copy.throttle.sleep(ARMING_RETRY_SECONDS)
+
+    async def _forward(self) -> None:
+        replica = self._replica
+        epoch = self._challenged_epoch
+        self._challenged_epoch = None
+        payload = UnitChange(challenged_epoch=epoch).encode()
+        try:
+            await replica.link.request(replica.make_frame(FrameType.UNIT_CHANGE, payload=payload))
+        except LinkDown:
+            self.challenge(epoch)
+            await replica.copy.throttle.sleep(ARMING_RETRY_SECONDS)

@@ -1,0 +1,286 @@
+"""The active/passive quorum disk arms itself. Hosts send only standard commands, through the shim's arbitration."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+
+import pytest
+
+from initiator_shim.arbitration import arbitrate
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.task import ScsiOutcome
+from initiator_shim.portal import LoopDeadline
+from storage_model.nexus import ITNexus
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import FenceLevel, PairState, PairVerb
+from storage_model.protocol.link_frames import FrameType
+from storage_model.protocol.pair_cdb import PAIR_CONTROL_OUT
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from storage_model.volume import Buffer, MediumFailure
+from target.scsi.unit.task import ScsiTask
+from tests.support.two_sites.array import BLOCK, Site, block, no_delay, sleep
+from tests.support.two_sites.link import is_type
+from tests.support.two_sites.pairs import Group
+
+RESERVE = bytes([0x16, *bytes(5)])
+RELEASE = bytes([0x17, *bytes(5)])
+WRITE = bytes([0x2A, *bytes(7), 1, 0])
+RESETS = (TaskFunction.LOGICAL_UNIT_RESET, TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET)
+at_either_site = pytest.mark.parametrize("site", "ab")
+
+
+class Session:
+    """A session at the device server. ``before_claim`` is awaited once, before its next PAIR CONTROL OUT."""
+
+    def __init__(self, site: Site, nexus: ITNexus) -> None:
+        self.site = site
+        self.nexus = nexus
+        self.before_claim: list[Callable[[], Awaitable[None]]] = []
+        site.server.nexus_established(nexus)
+
+    async def execute(
+        self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
+    ) -> ScsiOutcome:
+        if cdb[0] == PAIR_CONTROL_OUT and self.before_claim:
+            await self.before_claim.pop()()
+        outcome = await self.site.server.execute(ScsiTask(self.nexus, lun, 1, cdb, data_out, data_in_length))
+        return ScsiOutcome(outcome.status, outcome.sense, bytes(outcome.data_in))
+
+
+class Host(Session):
+    """A cluster node with its shim. Its commands return True for GOOD."""
+
+    def __init__(self, site: Site, name: str) -> None:
+        super().__init__(site, site.nexus(name))
+        self.shim = Session(site, site.nexus(f"shim-of-{name}"))
+
+    async def send(self, cdb: bytes, data: bytes = b"") -> bool:
+        return (await execute_with_ua_retry(self, 0, cdb, data, 0, 1)).status == ScsiStatus.GOOD
+
+    async def reserve(self) -> bool:
+        if not await self.send(RESERVE):
+            return False
+        return (await arbitrate(self.shim, self.nexus, 0, LoopDeadline(3), lambda: True)).has_won
+
+    async def write(self, text: str = "") -> bool:
+        return await self.send(WRITE, block(text))
+
+    async def reset(self, function: TaskFunction = TaskFunction.LOGICAL_UNIT_RESET) -> None:
+        await self.site.server.manage_tasks(self.nexus, function, 0, 0)
+
+
+class Cluster(Group):
+    """A quorum disk and a data volume in one group, at fence level data. ``disks`` has the quorum disk by site."""
+
+    def __init__(self) -> None:
+        super().__init__({"quorum": True, "data": False}, FenceLevel.DATA)
+        self.disks = {array.name: array.members["quorum"] for array in self.arrays}
+        for array in self.arrays:
+            array.enable_auto_resync(no_delay)
+
+    def host(self, site: str, name: str = "challenger") -> Host:
+        return Host(self.disks[site], name)
+
+    async def is_armed_after(self, seconds: float) -> bool:
+        await sleep(seconds)
+        await self.quiet()
+        assert all(array.members["data"].replica.state is not PairState.PSUS for array in self.arrays)
+        return all(each.control.status().is_armed for each in self.disks.values())
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[Cluster]:
+    async with Cluster() as cluster:
+        await cluster.a.members["data"].do(PairVerb.CREATE)
+        await cluster.disks["a"].do(PairVerb.CREATE, should_arm=True)
+        assert await cluster.is_armed_after(0)
+        yield cluster
+
+
+@pytest.fixture
+async def owner(cluster: Cluster) -> Host:
+    host = cluster.host("a", "owner")
+    assert await host.reserve()
+    await cluster.until(PairState.PAIR)
+    return host
+
+
+async def test_pair_that_an_operator_creates_or_resyncs_stays_in_sync_until_its_first_win() -> None:
+    async with Cluster() as cluster:
+        await cluster.mirror()
+        await cluster.host("a").reset()
+        assert not await cluster.is_armed_after(10)
+        await cluster.disks["a"].do(PairVerb.SPLIT)
+        await cluster.disks["a"].do(PairVerb.RESYNC)
+        assert not await cluster.is_armed_after(10)
+
+
+@at_either_site
+@pytest.mark.parametrize("frames", range(12))
+async def test_new_disk_is_armed_after_a_crash_at_any_frame(site: str, frames: int) -> None:
+    async with Cluster() as cluster:
+        await cluster.disks["b"].do(PairVerb.CREATE, should_arm=True, no_copy=bool(frames % 2))
+        left = iter(range(frames // 2))
+        cluster.wire.cut_at(lambda frame: next(left, None) is None, delivered=True)
+        await cluster.quiet()
+        await cluster.disks[site].array.restart()
+        await cluster.connect()
+        assert await cluster.is_armed_after(1)
+
+
+@at_either_site
+@pytest.mark.parametrize("reset_site", "ab")
+@pytest.mark.parametrize("function", RESETS, ids=lambda function: function.name)
+async def test_frozen_owner_loses_the_disk_4_s_after_the_first_reset(
+    cluster: Cluster, owner: Host, site: str, reset_site: str, function: TaskFunction
+) -> None:
+    challenger = cluster.host(site)
+    resetter = cluster.host(reset_site, "resetter")
+    for _ in range(3):
+        await resetter.reset(function)
+        assert not await cluster.is_armed_after(1.2)
+        assert not await challenger.reserve()
+    assert await cluster.is_armed_after(0.2)
+    assert await owner.write("while armed")
+    assert await challenger.reserve()
+    assert await challenger.site.read(0) == "while armed"
+    assert not await owner.write() and not await owner.reserve()
+    assert not await cluster.is_armed_after(10)
+
+
+@at_either_site
+async def test_owner_that_renews_every_3_s_keeps_the_disk(cluster: Cluster, owner: Host, site: str) -> None:
+    challenger = cluster.host(site)
+    epoch = owner.site.control.epoch
+    for _ in range(5):
+        for function in RESETS:
+            await challenger.reset(function)
+            assert not await challenger.reserve()
+            assert not await cluster.is_armed_after(1)
+        assert await owner.reserve()
+    assert owner.site.control.epoch == epoch
+
+
+async def test_undecided_reserve_of_a_local_challenger_does_not_exclude_the_owner(
+    cluster: Cluster, owner: Host
+) -> None:
+    challenger = cluster.host("a")
+    await challenger.reset()
+    assert await challenger.send(RESERVE)  # its shim has yet to claim
+    assert await owner.write() and await owner.reserve()
+    assert not await challenger.write()
+
+
+@at_either_site
+async def test_resets_before_a_race_do_not_arm_the_disk_for_its_late_loser(cluster: Cluster, site: str) -> None:
+    hosts = {each: cluster.host(each) for each in "ab"}
+    for host in hosts.values():
+        await host.reset()
+    assert await hosts.pop(site).reserve()
+    assert not await cluster.is_armed_after(60)
+    assert not await hosts.popitem()[1].reserve()
+
+
+async def test_only_the_end_of_the_owners_session_arms_the_disk(cluster: Cluster, owner: Host) -> None:
+    await owner.site.server.nexus_lost(cluster.host("a").nexus)
+    assert not await cluster.is_armed_after(10)
+    await owner.site.server.nexus_lost(owner.nexus)
+    assert not await cluster.is_armed_after(3.8)
+    assert await cluster.is_armed_after(0.2)
+
+
+async def test_owner_that_logs_in_again_and_renews_keeps_the_disk(cluster: Cluster, owner: Host) -> None:
+    await owner.site.server.nexus_lost(owner.nexus)
+    assert not await cluster.is_armed_after(3)
+    owner.nexus = replace(owner.nexus, isid=bytes(6))
+    owner.site.server.nexus_established(owner.nexus)
+    assert await owner.reserve()
+    assert not await cluster.is_armed_after(10)
+
+
+@at_either_site
+async def test_restart_of_an_array_starts_the_timer(cluster: Cluster, owner: Host, site: str) -> None:
+    await cluster.disks[site].array.restart()
+    await cluster.connect()
+    assert not await cluster.is_armed_after(3.5)
+    assert await cluster.is_armed_after(0.5)
+
+
+@at_either_site
+async def test_reset_without_the_link_arms_the_disk_after_the_resync(cluster: Cluster, owner: Host, site: str) -> None:
+    await cluster.disconnect()
+    await cluster.host(site).reset()
+    assert not await cluster.is_armed_after(10)
+    await cluster.connect()
+    assert await cluster.is_armed_after(4)
+
+
+async def test_challenge_that_the_link_loses_is_repeated(cluster: Cluster, owner: Host) -> None:
+    cluster.wire.cut_at(is_type(FrameType.UNIT_CHANGE), delivered=False)
+    await cluster.host("b").reset()
+    await cluster.quiet()
+    await cluster.connect()
+    assert await cluster.is_armed_after(5)
+
+
+@pytest.mark.parametrize("does_release", [False, True])
+async def test_disk_is_not_armed_before_its_copy_ends(cluster: Cluster, does_release: bool) -> None:
+    host = cluster.host("a")
+    assert await host.write("unmirrored")
+    host.site.control.set_copy_rate(REGION_BYTES // 20)
+    await host.site.write(5 * REGION_BYTES // BLOCK, "unmirrored")
+    assert await host.reserve()
+    command = asyncio.create_task(host.send(RELEASE) if does_release else host.reset())
+    assert not await cluster.is_armed_after(10)
+    assert await cluster.is_armed_after(100)
+    assert cluster.disks["b"].stored(5 * REGION_BYTES // BLOCK) == "unmirrored"
+    await command
+
+
+async def test_reserve_directly_after_a_release_wins(cluster: Cluster) -> None:
+    for host in [cluster.host("a", "one"), cluster.host("a", "two"), cluster.host("b")] * 2:
+        assert await host.reserve() and await host.send(RELEASE)
+
+
+async def test_renewal_during_the_arming_commit_disarms_the_disk(cluster: Cluster, owner: Host) -> None:
+    await owner.reset()
+    cluster.b.state_dir.running.clear()
+    assert not await cluster.is_armed_after(4.5)
+    assert owner.site.replica.is_in_doubt
+    renewal = asyncio.create_task(owner.reserve())
+    await cluster.quiet()
+    cluster.b.state_dir.running.set()
+    assert await renewal
+    assert not await cluster.is_armed_after(10)
+
+
+async def test_renewal_succeeds_if_a_resync_overtakes_it(cluster: Cluster, owner: Host) -> None:
+    await cluster.disconnect()
+    owner.shim.before_claim.append(cluster.connect)
+    assert await owner.reserve()
+
+
+async def test_arming_is_retried_after_a_failed_save(cluster: Cluster, owner: Host) -> None:
+    await owner.reset()
+    cluster.a.state_dir.error = MediumFailure("the state directory is full")
+    assert not await cluster.is_armed_after(6)
+    cluster.a.state_dir.error = None
+    assert await cluster.is_armed_after(1)
+
+
+async def test_ownerless_takeover_is_armed_after_its_resync(cluster: Cluster, owner: Host) -> None:
+    await cluster.a.crash()
+    await cluster.quiet()
+    await cluster.b.do(PairVerb.TAKEOVER)
+    await cluster.a.start()
+    await cluster.connect()
+    assert await cluster.is_armed_after(0)
+
+
+async def test_verify_of_an_armed_disk_reports_damage_but_not_unmirrored_writes(cluster: Cluster) -> None:
+    assert await cluster.host("a").write("unmirrored")
+    await cluster.disks["b"].disk.volume.write(REGION_BYTES, block("damage"))
+    progress = cluster.disks["a"].control.verify()
+    await cluster.quiet()
+    assert (progress.is_done, progress.abort_reason, progress.busy) == (True, "", 1)
+    assert cluster.disks["a"].replica.record.mismatches == ((REGION_BYTES, 2 * REGION_BYTES),)
