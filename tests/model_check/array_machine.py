@@ -146,6 +146,15 @@ class View(NamedTuple):
     logins: tuple[tuple[int, int], ...]
     """(host, number of its latest login) for each host."""
     stretched: "StretchedView | None" = None
+    arming: "ArmingView | None" = None
+
+
+class ArmingView(NamedTuple):
+    """The additional state that the model checker inspects in the scopes with challenges."""
+
+    latest: PairEpoch
+    """The quorum pair's epoch that is being saved, or else prepared, or else committed."""
+    is_owner_logged_out: bool
 
 
 class StretchedView(NamedTuple):
@@ -229,7 +238,7 @@ class _Member:
             DirtyRegions(bitmap, self),
             unit=self.unit,
             group=group,
-            throttle=Throttle(),
+            throttle=Throttle(sleep=array.pass_time),
             is_busy=lambda replica: False,
             on_changed=_do_nothing,
         )
@@ -239,6 +248,10 @@ class _Member:
         self.replica.hooks, self.replica.peer.grace_seconds = ReplicaHooks(), 0.0
         if not identity.is_stretched:
             vars(self.control.lu_sync).update(on_connected=_do_nothing, replicate=_await_nothing)
+        if not array.has_challenges:
+            vars(self.control.quorum_owner.arming).update(
+                challenge=_do_nothing, _start_timer=_do_nothing, _end_challenge=_do_nothing
+            )
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
         """Store the bitmap pages immediately."""
@@ -260,6 +273,9 @@ class ArrayMachine:
 
     The first ``grouped`` pairs form a consistency group. ``recovers`` enables automatic resync after a fault.
     """
+
+    has_challenges = False
+    """Whether a quorum disk with an owner can arm itself. Otherwise only an operator's split arms it."""
 
     def __init__(
         self,

@@ -124,6 +124,8 @@ class Scope:
     """Whether the pair is stretched (active/active), with a witness for the tiebreak."""
     operated: bool = False
     """Whether operators change the stretched pairs, so that their WWIDs are checked."""
+    has_challenges: bool = False
+    """Whether an active/passive quorum disk with an owner arms itself, by a clock. It implies automatic resync."""
     in_turn: bool = False
     """Whether messages are delivered in one fixed order, except for budgeted delays, to limit the number of states."""
     before: str = ""
@@ -416,9 +418,37 @@ _OPERATED = (
     _operated("bad-saves-cut", "the link breaks, and a state directory fails", Budget(bad_saves=1, cuts=1), 52),
 )  # fmt: skip
 
+
+def _arming(name: str, about: str, sites: tuple[int, ...], budget: Budget, **changes: Any) -> Scope:
+    """Return a scope with challenges, in which the first host owns the disk in PAIR unless ``changes`` differ."""
+    scope = Scope(f"arm-{name}", about, sites, budget, owner=0, state=PairState.PAIR, has_challenges=True)
+    return replace(scope, **changes)
+
+
+_ARMING = (
+    _arming("resets", "a silent owner, and resets at either array", (0, 1), Budget(resets=2)),
+    _arming("group", "the disk is armed in a group with a data volume, and a host reserves", (0, 1),
+            Budget(resets=1, reserves=1), pairs=2, grouped=2, in_turn=True),
+    _arming("defence", "the owner writes, and renews at any time after a reset", (0,),
+            Budget(resets=1, reserves=1, writes=1)),
+    _arming("challenge", "a reset, a renewal and a challenger at the other site", (0, 1), Budget(resets=1, reserves=2)),
+    _arming("one-site", "a reset, a renewal and a challenger at the owner's site", (0, 0),
+            Budget(resets=1, reserves=2)),
+    _arming("session", "the owner's shim dies, and the owner may renew", (0,), Budget(reserves=2, deaths=1),
+            own_reserves=2),
+    _arming("restart", "a reset, and an array restarts", (0, 1), Budget(resets=1, crashes=1), in_turn=True),
+    _arming("cut", "a reset, and the link breaks", (0, 1), Budget(resets=1, cuts=1)),
+    _arming("cut-renewal", "a reset and a renewal, and the link breaks", (0,), Budget(resets=1, reserves=1, cuts=1)),
+    _arming("race", "Figure 7 with a reset", (0, 1), Budget(resets=1, reserves=2), owner=None, state=PairState.PSUS),
+    _arming("late-reset", "a reset may reach the leader after the next win", (0, 1), Budget(resets=1, reserves=1),
+            state=PairState.PSUS),
+    _arming("release", "the owner releases, and the link breaks", (0,), Budget(releases=1, cuts=1)),
+    _arming("takeover", "a forced takeover without an owner", (0,), Budget(cuts=1, takeovers=1), in_turn=True),
+)  # fmt: skip
+
 SCOPES = {
     scope.name: scope
-    for scopes in (_WHOLE, _BLINKS, _LOSSES, _GROUPS, _START, _SHIMS, _FAILURE, _WRITES, _STRETCHED, _OPERATED)
+    for scopes in (_WHOLE, _ARMING, _BLINKS, _LOSSES, _GROUPS, _START, _SHIMS, _FAILURE, _WRITES, _STRETCHED, _OPERATED)
     for scope in scopes
 }
 """All scopes by name. Small ones come first, so that under a time limit the others get their unused time."""

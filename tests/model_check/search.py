@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from tests.model_check.arming_world import ArmingWorld
 from tests.model_check.audit import audit
 from tests.model_check.invariants import Checker
 from tests.model_check.operated_world import OperatedChecker, OperatedWorld
@@ -107,8 +108,7 @@ class Search:
     _started: float = 0.0
 
     def __post_init__(self) -> None:
-        scope = self.scope
-        self.world = (OperatedWorld if scope.operated else StretchedWorld if scope.stretched else World)(scope)
+        self.world = _make_world(self.scope)
 
     @property
     def states(self) -> int:
@@ -254,6 +254,12 @@ class Search:
             with contextlib.suppress(InvariantViolated):  # raised by the last step
                 state = world.step(state, event)
             yield "; ".join([f"{number:3} {description}", *describe_outputs(world.outputs)])
+
+
+def _make_world(scope: Scope) -> World:
+    if scope.stretched:
+        return OperatedWorld(scope) if scope.operated else StretchedWorld(scope)
+    return ArmingWorld(scope) if scope.has_challenges else World(scope)
 
 
 def _make_checker(world: World) -> Checker:

@@ -434,7 +434,7 @@ class World:
         site = self.scope.sites[number]
         holder = self.view(state, site).holder
         if result.won:
-            if not is_host(holder, number, site) and not self.scope.budget.resets:
+            if not is_host(holder, number, site) and not (self.scope.budget.resets or self.scope.has_challenges):
                 raise InvariantViolated(f"loser: host {number + 1} got GOOD, but its reservation is gone")
             for epoch, other in state.good:
                 if epoch == result.epoch and other != number:

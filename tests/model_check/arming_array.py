@@ -1,0 +1,47 @@
+"""An active/passive array whose timer for a challenged quorum owner runs on the model's clock."""
+
+from asyncio import Future
+
+from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
+from tests.model_check.array_machine import ArmingView, ArrayMachine, DiskImage, View
+from tests.model_check.scope import Scope
+
+DEFENCE_TICKS = 2
+"""The length of the timer. Two ticks are the fewest that distinguish a running timer from a restarted one."""
+
+
+class ArmingArray(ArrayMachine):
+    """An ``ArrayMachine`` with challenges. Delays shorter than a tick end at once."""
+
+    has_challenges = True
+
+    def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], scope: Scope) -> None:
+        self._sleeping: list[Future[None]] = []
+        super().__init__(site, image, hosts, scope.fence, scope.grouped, recovers=True)
+
+    async def pass_time(self, seconds: float) -> None:
+        ticks = int(seconds / QUORUM_DEFENCE_SECONDS * DEFENCE_TICKS)
+        if not ticks:
+            await super().pass_time(seconds)
+        for _ in range(ticks):
+            waiter = self.loop.create_future()
+            self._sleeping.append(waiter)
+            try:
+                await waiter
+            finally:
+                self._sleeping.remove(waiter)
+
+    def tick(self) -> None:
+        """Advance the clock."""
+        for waiter in self._sleeping:
+            waiter.set_result(None)
+
+    def view(self) -> View:
+        replica = self.replica
+        owner = replica.owner.current
+        arming = ArmingView(
+            latest=replica.saving.pending_epoch or replica.record.prepared or replica.record.committed,
+            is_owner_logged_out=owner is not None and not self.server.is_logged_in(owner),
+        )
+        is_idle = len(self.loop.tasks) == len(self._sleeping) and not self.loop.ready
+        return super().view()._replace(idle=is_idle, arming=arming)

@@ -1,0 +1,131 @@
+"""Mutants of the rules by which an active/passive quorum disk arms itself."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from storage_model.pair import request as pair_request
+from storage_model.pair.record import MIRRORED_STATES, PairEpoch, PairRecord
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
+from target.replication.control import arming, requests
+from target.replication.control.arming import Arming
+from target.replication.control.control import PairControl
+from target.replication.control.quorum_owner import QuorumOwner
+from target.replication.control.requests import Requests
+from target.scsi.peer_commands import ActiveNexuses
+from tests.model_check.mutant import Mutant, Patches
+from tests.model_check.scope import SCOPES
+
+
+def _without(owner: type, method: str) -> Callable[[], Patches]:
+    return lambda: [(owner, method, lambda *arguments: None)]
+
+
+def _before(method: str, step: Callable[[Arming], None]) -> Callable[[], Patches]:
+    """Return the patch that takes ``step`` before each call of a method of ``Arming``."""
+    original = getattr(Arming, method)
+
+    def patched(self: Arming) -> None:
+        step(self)
+        original(self)
+
+    return lambda: [(Arming, method, patched)]
+
+
+def _should_arm_after(verb: PairVerb, *, value: bool) -> Callable[[], Patches]:
+    original = pair_request._should_arm
+
+    def should_arm(record: PairRecord, request: PairRequest) -> bool:
+        return value if request.verb is verb else original(record, request)
+
+    return lambda: [(pair_request, "_should_arm", should_arm)]
+
+
+def _reset_is_ignored() -> Patches:
+    async def ignore(*arguments: object) -> None:
+        pass
+
+    return [(PairControl, "replicate_unit_change", ignore)]
+
+
+def _overlook_the_win(self: Arming) -> None:
+    self._owner = self._replica.record.committed.owner
+
+
+def _forget_the_won_epoch(self: Arming) -> None:
+    self._won_epoch = 0
+
+
+def _end_challenge_in_copy(self: Arming) -> None:
+    if self._replica.state is PairState.COPY:
+        self._end_challenge()
+
+
+def _arms_in_copy() -> Patches:
+    def is_due(self: Arming) -> bool:
+        replica = self._replica
+        return self._has_expired and replica.is_leader and replica.is_connected and replica.state in MIRRORED_STATES
+
+    return [(Arming, "is_due", property(is_due))]
+
+
+def _arms_the_group() -> Patches:
+    return [(arming, "PairRequest", lambda *fields, **named: replace(PairRequest(*fields, **named), group=True))]
+
+
+def _split_is_unconditional() -> Patches:
+    original = Requests.request
+
+    async def request(self: Requests, addressed: str, asked: PairRequest, precondition: Any = None) -> int:
+        return await original(self, addressed, asked, None if asked.should_arm else precondition)
+
+    return [(Requests, "request", request)]
+
+
+def _renews_during_the_split() -> Patches:
+    def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:
+        return pair_request.keeps_ownership(record, request, coming and replace(coming, should_arm=False))
+
+    return [(requests, "keeps_ownership", keeps_ownership)]
+
+
+ARMING = tuple(
+    Mutant(name, about, SCOPES[f"arm-{scope}"], patches)
+    for name, about, scope, patches in (
+        ("release-does-not-arm", "a RELEASE during a copy leaves the disk in sync", "release",
+         _should_arm_after(PairVerb.RELEASE, value=False)),
+        ("resync-disarms", "a disk without an owner stays in sync after a link loss", "release",
+         _should_arm_after(PairVerb.RECOVER, value=False)),
+        ("takeover-disarms", "a takeover without an owner leaves the disk in sync", "takeover",
+         lambda: [(pair_request, "_is_in_service", lambda record, request: record.committed.should_arm)]),
+        ("armed-after-win", "the disk is armed straight after a win", "race",
+         _should_arm_after(PairVerb.RESYNC, value=True)),
+        ("reset-ignored", "a reset does not challenge the owner", "resets", _reset_is_ignored),
+        ("reset-not-forwarded", "a reset at the S-VOL's array does not reach the leader", "resets",
+         lambda: [(Arming, "_must_forward", False)]),
+        ("session-end-ignored", "the end of the owner's session starts no timer", "session",
+         _without(PairControl, "on_nexus_lost")),
+        ("restart-ignored", "a restart starts no timer", "restart", _without(QuorumOwner, "on_restart")),
+        ("short-defence", "the disk is armed after half of the time", "resets",
+         lambda: [(arming, "QUORUM_DEFENCE_SECONDS", QUORUM_DEFENCE_SECONDS / 2)]),
+        ("reset-extends-timer", "each reset restarts the timer", "resets",
+         _before("_start_timer", Arming._end_challenge)),
+        ("timer-survives-renewal", "a renewal does not cancel the timer", "defence", _without(Arming, "on_renewed")),
+        ("timer-survives-win", "a win does not cancel the timer", "one-site", _before("update", _overlook_the_win)),
+        ("challenge-of-old-epoch", "a reset from before the win challenges the winner", "late-reset",
+         _before("update", _forget_the_won_epoch)),
+        ("resync-ends-challenge", "a link loss and its resync cancel the timer", "cut",
+         _before("update", _end_challenge_in_copy)),
+        ("armed-in-copy", "the disk is armed while its replicas differ", "cut", _arms_in_copy),
+        ("group-armed", "arming also splits the data volumes", "group", _arms_the_group),
+        ("split-ignores-renewal", "a split that is not prepared yet continues after a renewal", "defence",
+         _split_is_unconditional),
+        ("renewal-ignores-split", "a renewal gets GOOD while the split commits", "defence", _renews_during_the_split),
+        ("armed-but-reserved", "the owner's local reservation outlasts the challenge", "resets",
+         _without(ActiveNexuses, "drop_reservation")),
+        ("challenger-excludes-owner", "a challenger's undecided RESERVE blocks the owner", "one-site",
+         _without(ActiveNexuses, "set_quorum_owner")),
+    )
+)  # fmt: skip

@@ -1,0 +1,167 @@
+"""The system model and the invariants A1 to A5 for an active/passive quorum disk that arms itself.
+
+The rules are restated from the outside, as the time since a *cause*: a reset, a restart, or the end of the owner's
+session. A cause at the S-VOL's array takes an unknown time to reach the leader, so that time has two bounds.
+No operator splits the pair in these scopes.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from storage_model.pair.record import Owner
+from storage_model.pair.states import PairRole, PairState
+from storage_model.standards.scsi_task import ScsiStatus
+from tests.model_check.arming_array import DEFENCE_TICKS, ArmingArray
+from tests.model_check.array_machine import ArmingView, Command, DiskImage, Output, View, is_host
+from tests.model_check.automaton import Automaton
+from tests.model_check.state import State
+from tests.model_check.world import OPERATOR, Event, InvariantViolated, World
+
+_DELIVERIES = frozenset({"deliver", "saved", "command", "answer", "timer", "connect"})
+
+
+class Challenge(NamedTuple):
+    """Ghost state: the age in ticks of the oldest cause that the owner has not answered, or None without one."""
+
+    at_most: int | None = None
+    """The upper bound. The disk may be armed once it reaches ``DEFENCE_TICKS``."""
+    at_least: int | None = None
+    """The lower bound. The disk must be armed once it reaches ``DEFENCE_TICKS``."""
+    is_in_transit: bool = False
+    """True while a cause at the S-VOL's array may not have reached the leader."""
+
+    def after_tick(self) -> "Challenge":
+        at_least = self.at_least if self.is_in_transit else _increment(self.at_least)
+        return self._replace(at_most=_increment(self.at_most), at_least=at_least)
+
+
+def _increment(age: int | None) -> int | None:
+    return None if age is None else min(age + 1, DEFENCE_TICKS)
+
+
+class ArmingWorld(World):
+    """A ``World`` with a clock, which can advance between any two events."""
+
+    def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
+        hosts = (*(host for host in self.scope.hosts if self.scope.sites[host] == site), OPERATOR)
+        return Automaton(lambda image: ArmingArray(site, image, hosts, self.scope))
+
+    def first(self) -> State:
+        """Return the initial state. An owner in PAIR has answered the challenge from the start of the arrays."""
+        state = start = super().first()
+        if self.scope.owner is None or self.scope.state is not PairState.PAIR:
+            return state._replace(beyond=Challenge(at_most=0))
+        event: Event | None = ("reserve", self.scope.owner)
+        while event is not None:
+            state = self.step(state, event)
+            event = self._next_delivery(state)
+        return self._host(state, self.scope.owner, reserves=0)._replace(budget=start.budget, beyond=Challenge())
+
+    def _next_delivery(self, state: State) -> Event | None:
+        return next((event for event in super()._all_events(state) if event[0] in _DELIVERIES), None)
+
+    def _all_events(self, state: State) -> Iterator[Event]:
+        due = self._next_delivery(state)
+        for event in super()._all_events(state):
+            if not self.scope.in_turn or event[0] not in _DELIVERIES or event == due:
+                yield event
+        yield ("clocks",)
+
+    def _clocks(self, state: State) -> State:
+        for site in (0, 1):
+            state = self._array_step(state, site, ("tick",))
+        return state._replace(beyond=state.beyond.after_tick())
+
+    def step(self, state: State, event: Event) -> State:
+        after = super().step(state, event)
+        if state.beyond is None:
+            return after  # the initial state is being built
+        after = after._replace(beyond=self._track(state, event, after))
+        for site in (0, 1):
+            self._check_split(state, after, site)
+        for site, output in (entry for kind, entry in self.outputs if kind == "array"):
+            self._check_answer(state, after, site, output)
+        if self._is_quiet(after) and not any(host.does or host.commands for host in after.hosts):
+            self._check_armed(after)
+        return after
+
+    # Ghost state
+
+    def _arming(self, state: State, site: int) -> ArmingView:
+        arming = self.view(state, site).arming
+        assert arming is not None
+        return arming
+
+    def _owner(self, state: State) -> Owner | None:
+        return max((self.view(state, site).records[0].committed for site in (0, 1)), key=lambda each: each.epoch).owner
+
+    def _is_owner(self, state: State, host: int) -> bool:
+        owner = self._owner(state)
+        return owner is not None and is_host(owner.nexus, host, self.scope.sites[host])
+
+    def _is_quiet(self, state: State) -> bool:
+        return all(state.ends) and not any(state.frames) and all(self.view(state, site).idle for site in (0, 1))
+
+    def _track(self, before: State, event: Event, after: State) -> Challenge:
+        challenge: Challenge = after.beyond
+        if self._owner(before) != self._owner(after):
+            challenge = Challenge()
+        if event[0] == "command" and self._is_owner(before, event[1]):
+            command = before.hosts[event[1]].commands[0]
+            if isinstance(command, Command) and command.what == "RESYNC":  # a renewal
+                challenge = challenge._replace(at_most=0 if challenge.is_in_transit else None, at_least=None)
+        if event[0] == "crash":
+            challenge = self._add_cause(challenge._replace(at_least=None), after, event[1])
+        if event[0] == "reset":
+            challenge = self._add_cause(challenge, after, self.scope.sites[event[1]])
+        for site in (0, 1):
+            if self._arming(after, site).is_owner_logged_out:
+                challenge = self._add_cause(challenge, after, site)
+        busy = (*self.view(after, 0).busy, *self.view(after, 1).busy)
+        if any(self._is_owner(after, host) for host in self.scope.hosts if host in busy):
+            challenge = challenge._replace(at_least=None)  # a claim in flight answers the challenge when it ends
+        return challenge._replace(is_in_transit=False) if self._is_quiet(after) else challenge
+
+    def _add_cause(self, challenge: Challenge, state: State, site: int) -> Challenge:
+        view = self.view(state, site)
+        if view.records[0].committed.owner != self._owner(state) or self._owner(state) is None:
+            return challenge  # it precedes the win
+        is_in_transit = challenge.is_in_transit or view.role is PairRole.S_VOL
+        return Challenge(challenge.at_most or 0, challenge.at_least or 0, is_in_transit)
+
+    # Invariants
+
+    def _check_split(self, before: State, after: State, site: int) -> None:
+        view = self.view(after, site)
+        old = self._arming(before, site).latest
+        new = self._arming(after, site).latest
+        if any(record.state is PairState.PSUS for record in view.records[1:]):
+            raise InvariantViolated("A4: a data volume is split")
+        if view.role is not PairRole.P_VOL or new.epoch <= old.epoch or new.state is not PairState.PSUS:
+            return
+        if view.records[0].state is PairState.COPY:
+            raise InvariantViolated("A4: the disk is armed before its replicas are equal")
+        if new.owner is not None and after.beyond.at_most != DEFENCE_TICKS:
+            raise InvariantViolated("A3: the disk is armed although no challenge of its owner has expired")
+
+    def _check_answer(self, before: State, after: State, site: int, output: Output) -> None:
+        if output.to < 0:
+            return
+        is_owner = all(is_host(self.view(each, site).owner, output.to, site) for each in (before, after))
+        if is_owner and output.data[1] == ScsiStatus.RESERVATION_CONFLICT:
+            raise InvariantViolated(f"A5: the owner's {output.what} got RESERVATION CONFLICT")
+        latest = self._arming(after, site).latest
+        is_armed = latest.state is PairState.PSUS and latest.owner is not None
+        if is_armed and (output.what, output.data[1]) == ("RESYNC", ScsiStatus.GOOD):
+            raise InvariantViolated("A3: a renewal got GOOD, but the disk is armed")
+
+    def _check_armed(self, state: State) -> None:
+        is_in_sync = self.view(state, 0).records[0].state is PairState.PAIR
+        if is_in_sync and self._owner(state) is None:
+            raise InvariantViolated("A1: the disk has no owner and is in sync, but is not armed")
+        if state.beyond.at_least != DEFENCE_TICKS:
+            return
+        if is_in_sync:
+            raise InvariantViolated("A2: the challenge has expired, but the disk is not armed")
+        if any(self.view(state, site).holder for site in (0, 1)):
+            raise InvariantViolated("A2: the challenge has expired, but a local reservation excludes challengers")
