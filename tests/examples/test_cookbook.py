@@ -119,7 +119,7 @@ def test_write_with_a_lost_reply_is_aborted_but_stored(iscsi_array: IscsiArray) 
     disk = iscsi_array.device()
     iscsi_array.fault("lose-reply", on="write")
     with pytest.raises(CommandTimeout):
-        write(disk, timeout=0.1)
+        write(disk, timeout=1)
     assert read(disk).data == BLOCK
     assert [request.name for request in iscsi_array.requests] == ["LOGIN", "WRITE(10)", "ABORT TASK", "READ(10)"]
 

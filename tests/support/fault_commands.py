@@ -1,7 +1,10 @@
 """Common commands for a ``target.testing.Device``."""
 
+from concurrent.futures import Future
+
 from storage_model.standards.scsi_cdb import FUA, OperationCode, PersistentReserveOut, encode_block_cdb
-from target.testing import Device, Reply
+from target.harness.waiting import wait_until
+from target.testing import Device, IscsiArray, Reply
 
 TEST_UNIT_READY = "00 00 00 00 00 00"
 FLUSH = "35 00 00000000 00 0000 00"
@@ -31,6 +34,18 @@ def read_letters(device: Device, lba: int = 0, blocks: int = 1) -> bytes:
     reply = read(device, lba, blocks)
     assert reply.is_good, reply
     return reply.data[::512]
+
+
+async def abort(array: IscsiArray, command: Future[Reply]) -> None:
+    """Abort a command that a fault has hit, and wait until the array has answered the test's only ABORT TASK.
+
+    A short timeout is no substitute: a busy array reads the abort with the command, and drops that before any fault.
+    """
+    assert command.cancel(), "the command was answered"
+    await wait_until(
+        lambda: any(each.name == "ABORT TASK" and each.duration is not None for each in array.requests),
+        what="the response to ABORT TASK",
+    )
 
 
 def reserve_out(device: Device, action: PersistentReserveOut, key: int = 0, new_key: int = 0, flags: int = 0) -> Reply:

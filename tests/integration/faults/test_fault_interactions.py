@@ -11,7 +11,7 @@ from target.cli.main import main as cli
 from target.scsi.unit.task import OUTCOME_UNKNOWN, ScsiTask, TaskOutcome
 from target.testing import CommandTimeout, IscsiArray, ScsiStatus, SessionLost, UnusedFaultWarning, start_array
 from tests.support.array_reload import reload_array
-from tests.support.fault_commands import read, read_cdb, read_letters, write, write_cdb
+from tests.support.fault_commands import abort, read, read_cdb, read_letters, write, write_cdb
 
 WRITE_ATOMIC = "9c 00 0000000000000008 0000 0001 00 00"
 
@@ -28,10 +28,13 @@ def reload(array: IscsiArray, source: ConfigSource) -> None:
     array.thread.run(reload_array(array.array, source.build()))
 
 
-def test_command_that_is_aborted_while_held_does_not_use_up_another_fault(iscsi_array: IscsiArray) -> None:
-    disk, _, busy = iscsi_array.device(), iscsi_array.hold(times=1), iscsi_array.busy(times=1)
-    with pytest.raises(CommandTimeout):
-        disk.send(read_cdb(0), read=512, timeout=0.02)
+async def test_command_that_is_aborted_while_held_does_not_use_up_another_fault(iscsi_array: IscsiArray) -> None:
+    disk = iscsi_array.device()
+    held = iscsi_array.hold(times=1)
+    busy = iscsi_array.busy(times=1)
+    reading = disk.submit(read_cdb(0), read=512)
+    held.wait()
+    await abort(iscsi_array, reading)
     assert (busy.hits, read(disk).status) == (0, ScsiStatus.BUSY)
 
 

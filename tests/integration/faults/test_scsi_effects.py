@@ -13,7 +13,6 @@ from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import CommandRow, DataDirection
 from target.testing import (
     ArrayFactory,
-    CommandTimeout,
     Device,
     IscsiArray,
     ScsiStatus,
@@ -27,6 +26,7 @@ from tests.support.fault_commands import (
     FLUSH,
     RESERVE_6,
     TEST_UNIT_READY,
+    abort,
     read,
     read_cdb,
     read_letters,
@@ -130,11 +130,14 @@ def test_corruption_changes_only_the_matching_blocks(iscsi_array_factory: ArrayF
 @pytest.mark.parametrize(
     ("effect", "stored"), [("hang", b"\0"), ("ignore", b"\0"), ("delay=3600", b"\0"), ("lose-reply", b"x")]
 )
-def test_unanswered_command_can_be_aborted(iscsi_array: IscsiArray, disk: Device, effect: str, stored: bytes) -> None:
-    iscsi_array.fault(effect, times=1)
-    with pytest.raises(CommandTimeout):
-        disk.send(write_cdb(0), write=b"x" * 512, timeout=0.02)
-    disk.ping()  # the abort was sent before the ping
+async def test_unanswered_command_can_be_aborted(
+    iscsi_array: IscsiArray, disk: Device, effect: str, stored: bytes
+) -> None:
+    fault = iscsi_array.fault(effect, times=1)
+    writing = disk.submit(write_cdb(0), write=b"x" * 512)
+    fault.wait()
+    disk.ping()  # a response to the write would arrive first
+    await abort(iscsi_array, writing)
     iscsi_array.heal()
     assert read_letters(disk) == stored
     outcomes = {each.name: (each.status, each.duration is not None) for each in iscsi_array.requests}
