@@ -9,8 +9,9 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
-from itertools import pairwise
+from functools import partial, reduce
+from itertools import chain
+from operator import and_
 from pathlib import Path
 from types import FrameType
 
@@ -19,7 +20,7 @@ import pytest
 from initiator_shim.config import parse_unit_url
 from storage_model.options.address import Address
 from storage_model.process.loop_thread import LoopThread
-from storage_model.standards.iscsi_pdu import DataInPdu, ScsiCommandPdu, ScsiResponsePdu
+from storage_model.standards.iscsi_pdu import DataInPdu, NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_task import ScsiStatus
 from target.array.fault_control import control
@@ -31,6 +32,7 @@ from tests.support.raw_initiator import RawInitiator
 
 DEPTH = 32
 SAMPLES = 60
+WINDOW = 3
 _BLOCKS = 8
 _WRITES = [
     ScsiCommandPdu(
@@ -78,15 +80,27 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProfiledPair]:
             yield pair
 
 
-async def execute(host: RawInitiator, commands: list[ScsiCommandPdu]) -> bool:
-    """Send ``commands`` in one TCP segment, and return True if all of them succeed."""
+async def receive_response(host: RawInitiator) -> Pdu:
+    """Return the next PDU that is not a ping. The S-VOL's array pings a host whose write has waited for a heartbeat."""
+    while isinstance(pdu := await host.receive(), NopInPdu):
+        reply = NopOutPdu(immediate=True, lun=pdu.lun, ttt=pdu.ttt, cmd_sn=host.cmd_sn)
+        host.send_bytes(b"".join(encode_pdu(reply, False, False)))
+    return pdu
+
+
+async def execute(host: RawInitiator, commands: list[ScsiCommandPdu]) -> list[Pdu]:
+    """Send ``commands`` in one TCP segment, and return the responses of those that fail."""
     pdus = []
     for command in commands:
         pdus += encode_pdu(replace(command, itt=host.cmd_sn, cmd_sn=host.cmd_sn), False, False)
         host.cmd_sn += 1
     host.send_bytes(b"".join(pdus))
-    responses = [await host.receive() for _ in commands]
-    return all(isinstance(each, DataInPdu | ScsiResponsePdu) and each.status == ScsiStatus.GOOD for each in responses)
+    responses = [await receive_response(host) for _ in commands]
+    return [
+        each
+        for each in responses
+        if not isinstance(each, DataInPdu | ScsiResponsePdu) or each.status != ScsiStatus.GOOD
+    ]
 
 
 @pytest.mark.parametrize(
@@ -104,17 +118,19 @@ async def test_operation_stays_within_its_limit(
     url = parse_unit_url(getattr(pair, site).url, "")
     async with RawInitiator.connection(url.address) as host:
         await host.log_in(url.target_name or "", ImmediateData="Yes", MaxRecvDataSegmentLength="65536")
-        while not await execute(host, _WRITES):  # unit attentions
+        while await execute(host, _WRITES):  # unit attentions
             pass
         samples = []
         for _ in range(SAMPLES):
             before = len(pair.calls)
             for commands in steps:
-                assert await execute(host, commands)
+                assert await execute(host, commands) == []
             samples.append(pair.calls[before:])
-    # Heartbeats and other timers add to some of the samples, and on a busy machine to most of them.
-    # Work that a sample finishes after its response is counted in the next one, so take two in a row.
-    calls = min((first + second for first, second in pairwise(samples)), key=len)
-    per_operation = len(calls) / 2 / len(steps[0])
-    print(per_operation, "calls:", Counter(calls))
+    # Timers and the order in which threads wake add calls, on a busy machine to every sample, but not always the same
+    # ones. So take the minimum for each function. Work that a sample finishes after its response is counted in the next
+    # one, so take several in a row.
+    windows = (samples[start : start + WINDOW] for start in range(SAMPLES - WINDOW + 1))
+    calls = reduce(and_, (Counter(chain(*window)) for window in windows))
+    per_operation = calls.total() / WINDOW / len(steps[0])
+    print(per_operation, "calls:", calls)
     assert per_operation <= limit
