@@ -180,6 +180,7 @@ def test_mutant_whose_batched_reads_overlap_writes_is_caught(monkeypatch: pytest
     assert any(" reads " in violation for violation in found)
 
 
+@pytest.mark.slow
 def test_resyncs_to_slow_disk_block_hosts_only_without_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """The volumes must be very slow while the state directory is not, which few seeds produce."""
 

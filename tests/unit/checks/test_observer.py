@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from storage_model.standards import iscsi_pdu as pdus
@@ -18,6 +18,7 @@ from target.checks.scsi import Disk
 from target.checks.tasks import MAX_TASKS
 from target.iscsi.connection import Phase
 from target.scsi.unit.limits import default_limits
+from tests.support.campaigns import examples
 from tests.support.iscsi_driver import NAMES, Driver, good
 
 DISK = Disk(block_length=512, block_count=64, limits=default_limits(512, 512, is_thin=True, is_atomic=True))
@@ -118,7 +119,7 @@ _REQUESTS = st.one_of(
 )
 
 
-@settings(max_examples=1000, deadline=None)
+@examples(1000)
 @given(st.just(encode(LOGIN)) | damaged(_LOGINS), st.lists(damaged(_REQUESTS) | st.binary(max_size=99), max_size=12))
 def test_no_input_makes_the_observer_raise_or_touch_the_receive_buffer(login: bytes, requests: list[bytes]) -> None:
     driver, observer = Driver(good), ConnectionObserver(CheckResults(), lambda lun: DISK, 1)
