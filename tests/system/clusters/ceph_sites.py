@@ -7,13 +7,25 @@ from contextlib import ExitStack
 from functools import cached_property
 
 from target.harness.arrays import Array
+from target.harness.processes import Completed
 from target.harness.waiting import wait_until
 from tests.system.ceph.small_ceph import OSDS, small_ceph
-from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, portal, target
+from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, address
+
+
+def portal(site: int) -> str:
+    return f"{address(site)}:3260"
+
+
+def target(site: int) -> str:
+    return f"iqn.2026-11.org.pairvol:site-{'ab'[site]}"
 
 
 class CephSites(Sites):
-    """Sites backed by one RBD image. The active gateway takes the role of the P-VOL's array."""
+    """Sites backed by one RBD image. The active gateway takes the role of the P-VOL's array.
+
+    Gateways have no replication link and so do not join each other. They are started as in ``target/docs/ceph.md``.
+    """
 
     @cached_property
     def _opened(self) -> ExitStack:
@@ -35,6 +47,13 @@ class CephSites(Sites):
         volume = f"rbd=rbd/disk,ceph-conf={self._ceph.conf}"
         arguments = "--portal", f"{portal(site)},{site + 2}", "--iqn", target(site), "--volume", volume
         return Array(self.directory, *arguments, name=f"array-{'ab'[site]}", wrapper=self._machines[site].inside())
+
+    async def run(self, site: int, *arguments: str) -> Completed:
+        return await super().run(site, "-a", f"iscsi://{portal(site)}", *arguments)
+
+    async def add_host(self, initiator: str) -> str:
+        nodes = [f"iscsiadm -m node -T {target(site)} -p {portal(site)}" for site in SITES]
+        return "".join(f"{node} -o new\n{node} --login\n" for node in nodes)
 
     def kill_osd(self) -> None:
         """Kill the next OSD in round-robin order."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from target.harness.waiting import WaitTimeout, wait_until
 from tests.system.clusters.ceph_sites import CephSites
 from tests.system.clusters.records import Acknowledged, active, parse
-from tests.system.clusters.sites import SITES, Sites, portal
+from tests.system.clusters.sites import SITES, Sites
 from tests.system.linux.debian_testing import debian_testing
 from tests.system.linux.guest import Guest, Step, StepFailed
 from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
@@ -20,8 +20,9 @@ _PACEMAKER = ("corosync", "pacemaker", "pacemaker-cli-utils", "resource-agents",
 _STABLE_PACKAGES = (
     *(*GUEST_PACKAGES, *_PACEMAKER),
     *("fence-agents", "sbd", "dlm-controld", "gfs2-utils", "sanlock", "lvm2-lockd"),
+    *("systemd", "dbus", "crmsh", "libxml2-utils"),
 )
-_SCRIPTS = "../../clusters/guest"
+GUEST_SCRIPTS = "../../clusters/guest"
 """Directory of the cluster scripts, relative to the guest agent's script directory."""
 _START_SECONDS = 480.0
 _WHOLE_SECONDS = 300.0
@@ -99,6 +100,7 @@ class Host:
         self._files = files
         self._sites = sites
         self._boots: list[Path] = []
+        self._login = ""
         self._guest: Guest | None = None
         self._member: Step | None = None
 
@@ -112,8 +114,11 @@ class Host:
     async def join(self, *, first: bool = False) -> None:
         """Start the cluster script. If ``first`` is true, the disk is empty and must be formatted."""
         assert self._guest is not None
-        variables = {"PORTAL_A": portal(0), "PORTAL_B": portal(1), "FORMAT": "yes" if first else "no"}
-        self._member = await self._guest.start(f"{_SCRIPTS}/{self._kind.script}", variables | self._kind.settings)
+        if first:
+            self._login = await self._sites.add_host(f"iqn.2026-11.org.example:{self._guest.name}")
+        (self._boots[-1] / "login.sh").write_text(self._login)
+        variables = {"FORMAT": "yes" if first else "no"}
+        self._member = await self._guest.start(f"{GUEST_SCRIPTS}/{self._kind.script}", variables | self._kind.settings)
 
     async def formatted(self) -> None:
         """Wait until the host has prepared the disk."""
@@ -198,7 +203,8 @@ class Cluster:
         cluster = cls(kind, sites, [Host(site, kind, files, sites) for site in SITES])
         try:
             await asyncio.gather(*(host.boot() for host in cluster.hosts))
-            await asyncio.gather(*(host.join(first=True) for host in cluster.hosts))
+            for host in cluster.hosts:
+                await host.join(first=True)
             await asyncio.gather(*(host.formatted() for host in cluster.hosts))
             await asyncio.gather(*(host.go_on() for host in cluster.hosts))
             await cluster.until_whole()

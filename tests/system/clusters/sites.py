@@ -4,37 +4,35 @@
 
     site a: guest1, array A ── san-a ═══ trunk ═══ san-b ── guest2, array B   host I/O and cluster traffic
                       array A ── copy ── array B                              the replication link
-                      array A ── third ── array B, etcd                       the witness
+                      array A ── third ── array B, witness                    the witness network
+
+The sites, berlin (a) and paris (b), are set up with the commands of the tutorial, so they use TLS and CHAP.
 """
 
 import asyncio
 import json
+import re
 import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import SiteArray
-from target.harness.arrays import Array, Portal
-from target.harness.processes import READY_SECONDS, ChildProcess, end_all
+from target.harness.arrays import Array
+from target.harness.processes import READY_SECONDS, ChildProcess, Completed, end_all, run_to_end
 from target.harness.waiting import wait_until
+from target.management.setup.witness_service import WitnessDirectory
 from tests.system.linux.network import Namespace, guest_address, tap
 
 PAIR = "data0"
 SITES = (0, 1)
 THIRD_PLACE = "10.97.0.9"
-_WITNESS = f"http://{THIRD_PLACE}:2379"
+SITE_NAMES = ("berlin", "paris")
 _MIRRORING_SECONDS = 90.0
 
 
-def portal(site: int) -> str:
-    return f"10.99.0.{site + 1}:3260"
-
-
-def target(site: int) -> str:
-    return f"iqn.2026-11.org.pairvol:site-{'ab'[site]}"
+def address(site: int) -> str:
+    return f"10.99.0.{site + 1}"
 
 
 @dataclass
@@ -63,10 +61,22 @@ class Sites:
 
     async def _begin(self) -> None:
         await self.start_witness()
-        for site in SITES:
-            self._arrays.append(await self._make_array(site).start())
-        await wait_until(self._linked, within=READY_SECONDS, what="the arrays' link")
-        await self.cli(0, "cci", "paircreate", PAIR, "--no-copy")
+        token = WitnessDirectory(self.directory / "witness").read_token().encode()
+        await self._set_up_sites("--witness", token)
+        await self.cli(0, "volume", "add", PAIR, "1G", "--active-active")
+
+    async def _set_up_sites(self, *init_options: str) -> None:
+        self._arrays = [self._make_array(site) for site in SITES]
+        printed = await self.cli(0, "init", SITE_NAMES[0], "--address", address(0), "--json", *init_options)
+        await self._arrays[0].start()
+        await self.cli(1, "join", SITE_NAMES[1], "--address", address(1), json.loads(printed)["token"])
+        await self._arrays[1].start()
+        await wait_until(self._is_linked, within=READY_SECONDS, what="the arrays' link")
+
+    async def add_host(self, initiator: str) -> str:
+        """Give the volume to a host, and return the shell commands with which it logs in."""
+        printed = await self.cli(0, "host", "add", initiator, "--volume", PAIR)
+        return printed[printed.index("# Then log in") :]
 
     async def stop(self) -> None:
         await asyncio.gather(*(array.stop() for array in self._arrays))
@@ -86,6 +96,8 @@ class Sites:
             await self.switches.run("ip", "link", "set", name, "master", switch, "up")
             await machine.run("ip", "address", "add", f"10.9{9 - number}.0.{site + 1}/24", "dev", interface)
             await machine.run("ip", "link", "set", interface, "up")
+        # A site has one address. The peer reaches it over the replication network, which can be cut separately.
+        await machine.run("ip", "route", "add", address(1 - site), "via", f"10.98.0.{2 - site}", "src", address(site))
         return machine
 
     async def cut_link(self) -> None:
@@ -118,17 +130,10 @@ class Sites:
     # ---------------------------------------------------------------------------------------------- arrays and witness
 
     def _make_array(self, site: int) -> Array:
-        return SiteArray(
-            "ab"[site],
-            self.directory,
-            [PairSpec(PAIR, "1GiB", stretched=True)],
-            f"10.98.0.{site + 1}:3262",
-            f"10.98.0.{2 - site}:3262",
-            _WITNESS,
-            portal=Portal.from_urls("site", [f"iscsi://{portal(site)}/{target(site)}"]),
-            tag=site + 2,
-            wrapper=self._machines[site].inside(),
-        )
+        return Array(self.directory, name=SITE_NAMES[site], wrapper=self._on_machine(site))
+
+    def _on_machine(self, site: int) -> list[str]:
+        return self._machines[site].inside("env", f"PAIRVOL_STATE_DIR={self.directory / SITE_NAMES[site]}")
 
     async def kill_array(self, site: int) -> None:
         await self._arrays[site].kill()
@@ -138,11 +143,11 @@ class Sites:
         self._arrays[site].process.send_signal(signal.SIGSTOP)
 
     async def start_witness(self) -> None:
-        command = self.switches.inside(
-            *("etcd", "--data-dir", str(self.directory / "witness"), "--listen-client-urls", _WITNESS),
-            *("--advertise-client-urls", _WITNESS, "--listen-peer-urls", "http://127.0.0.1:2380"),
-        )
+        serve = "witness", "serve", f"--address={THIRD_PLACE}", f"--state-dir={self.directory / 'witness'}"
+        command = self.switches.inside(sys.executable, "-m", "target", *serve)
         self._witness = await ChildProcess.start("witness", command, self.directory)
+        async with asyncio.timeout(_MIRRORING_SECONDS):
+            assert b"The witness is running" in await self._witness.read_line(), self._witness.log_tail()
 
     async def kill_witness(self) -> None:
         assert self._witness is not None
@@ -164,13 +169,19 @@ class Sites:
 
     # ------------------------------------------------------------------------------------------------------------ pair
 
-    async def cli(self, site: int, *arguments: str, status: int = 0) -> str:
-        """Run pairvol against a site's array, assert its exit status, and return its output."""
-        command = (sys.executable, "-m", "target", "-a", f"iscsi://{portal(site)}")
-        return await self._machines[site].run(*command, *arguments, status=status)
+    async def run(self, site: int, *arguments: str) -> Completed:
+        """Run pairvol on the machine of a site's array."""
+        command = [*self._on_machine(site), sys.executable, "-m", "target", *arguments]
+        return await run_to_end(command, _MIRRORING_SECONDS)
 
-    async def _linked(self) -> bool:
-        return all(unit["link_up"] for unit in json.loads(await self.cli(0, "cci", "pairdisplay", "--json")))
+    async def cli(self, site: int, *arguments: str) -> str:
+        """Run a pairvol command that must succeed, and return its output."""
+        done = await self.run(site, *arguments)
+        assert done.status == 0, f"pairvol {' '.join(arguments)}: {done.output}{done.error}"
+        return done.output
+
+    def _is_linked(self) -> bool:
+        return all(re.search("link to .* is up", array.log) for array in self._arrays)
 
     async def until_whole(self) -> None:
         """Wait until both arrays report PAIR, with the link up and the witness as arbiter."""

@@ -19,11 +19,8 @@ sanlock:x:991:
 END
 sed -i 's/^disk:.*/disk:x:6:sanlock/' /etc/group
 
-for site in a b; do
-    [ $site = a ] && PORTAL=$PORTAL_A || PORTAL=$PORTAL_B
-    # Start even if one site is down.
-    TARGET=iqn.2026-11.org.pairvol:site-$site login "$(hostname)" || say "site $site cannot be reached"
-done
+start_iscsid
+bash -e /share/login.sh # the commands that `pairvol host add` has printed
 udevadm settle
 
 # SETTINGS=recommended follows target/docs/multipath.md. Otherwise use multipath's defaults, except for the name.
