@@ -6,8 +6,10 @@ The guest's init is ``guest/init.sh``. This module and ``guest/agent.sh`` use a 
 
 import asyncio
 import contextlib
+import os
 import shlex
 import shutil
+import signal
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -15,7 +17,7 @@ from pathlib import Path
 
 from target.harness.processes import ROOT, ChildProcess, ProcessFailed
 from target.harness.waiting import wait_until
-from tests.system.linux.guest_files import GuestFiles
+from tests.system.linux.guest_files import GuestFiles, run_tool
 from tests.system.linux.network import Namespace, guest_address, one_processor, tap
 
 GUEST_SCRIPTS = ROOT / "tests" / "system" / "linux" / "guest"
@@ -121,14 +123,21 @@ class Guest:
         self._reader = asyncio.create_task(self._read_lines())
 
     @classmethod
-    async def boot(cls, number: int, files: GuestFiles, network: Namespace, directory: Path) -> "Guest":
-        """Boot a guest with its own address in ``network``, and wait for its agent. Raises ProcessFailed."""
+    async def boot(
+        cls, number: int, files: GuestFiles, network: Namespace, directory: Path, system_disk: Path | None = None
+    ) -> "Guest":
+        """Boot a guest with its own address in ``network``, and wait for its agent. Raises ProcessFailed.
+
+        With ``system_disk``, an ext4 image, a User-Mode Linux guest runs systemd and keeps its files across boots.
+        It then traps system calls with seccomp, which is faster than ptrace.
+        """
         name = f"guest{number}"
         (directory / name).mkdir()
         (directory / "uml").mkdir(exist_ok=True)
         command = network.inside(
             *("unshare", "--fork", "--pid", "--mount-proc", "--kill-child", "--"),
             *(_qemu_command if files.qemu else _uml_command)(number, files, directory),
+            *([f"ubd0={system_disk}", "PAIRVOL_SYSTEMD=yes", "seccomp=auto"] if system_disk else []),
         )
         process = await ChildProcess.start(name, command, directory)
         guest = cls(number, process, directory)
@@ -179,6 +188,10 @@ class Guest:
         await self._process.kill()
         self._reader.cancel()
         await asyncio.gather(self._reader, return_exceptions=True)
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Signal the guest's kernel. SIGSTOP freezes the guest like a paused virtual machine, and SIGCONT thaws it."""
+        os.kill(int(run_tool("pgrep", "--parent", str(self._process.pid))), number)
 
     @property
     def running(self) -> bool:

@@ -1,7 +1,7 @@
 #!/bin/sh
 # The guest's init. Builds an overlay root from the host's root (read-only), the unpacked packages and a tmpfs for
 # writes. Then sets up the network and kernel modules, and starts the agent. The PAIRVOL_* variables come from the
-# kernel command line.
+# kernel command line. With PAIRVOL_SYSTEMD, a disk keeps the writes across boots, and systemd takes over.
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root TERM=dumb LC_ALL=C.UTF-8
 
 # from_host DIRECTORY MOUNT_POINT. In QEMU, the initramfs has mounted the host's root, and pivot_root moves it to /old.
@@ -15,7 +15,12 @@ from_host() {
 if [ "$1" != in-new-root ]; then
     old_root=
     mount -n -t tmpfs -o size=75% tmpfs /mnt
-    mkdir /mnt/upper /mnt/work /mnt/root /mnt/modules /mnt/layer
+    mkdir /mnt/writes /mnt/root /mnt/modules /mnt/layer
+    if [ -n "$PAIRVOL_SYSTEMD" ]; then
+        mknod /mnt/ubda b 98 0
+        mount -n -t ext4 /mnt/ubda /mnt/writes || exit 1
+    fi
+    mkdir -p /mnt/writes/upper /mnt/writes/work
     from_host "$PAIRVOL_MODULES" /mnt/modules
     from_host "$PAIRVOL_LAYER" /mnt/layer
     overlay=/mnt/modules/$(uname -r)/kernel/fs/overlayfs/overlay.ko
@@ -26,7 +31,8 @@ if [ "$1" != in-new-root ]; then
     elif [ "$PAIRVOL_MACHINE" = uml ]; then
         /mnt/layer/usr/bin/busybox insmod "$overlay" # static, because the layer's libraries do not suit the host
     fi
-    mount -n -t overlay -o "lowerdir=$PAIRVOL_LOWER",upperdir=/mnt/upper,workdir=/mnt/work overlay /mnt/root || exit 1
+    mount -n -t overlay -o "lowerdir=$PAIRVOL_LOWER",upperdir=/mnt/writes/upper,workdir=/mnt/writes/work \
+        overlay /mnt/root || exit 1
     cd /mnt/root && mkdir -p old
     mount -n -t devtmpfs devtmpfs dev
     pivot_root . old # not chroot: the kernel runs modprobe from its own root
@@ -51,7 +57,7 @@ esac
 from_host "$PAIRVOL_MODULES" /lib/modules
 # Make the project and its Python available at their host paths, even if a tmpfs now hides them.
 for folder in "$PAIRVOL_ROOT" "$PAIRVOL_VENV" "$PAIRVOL_PYTHON"; do
-    [ ! -e "$folder" ] || continue
+    [ -z "$(ls -A "$folder" 2>/dev/null)" ] || continue
     mkdir -p "$folder"
     from_host "$folder" "$folder"
 done
@@ -66,6 +72,7 @@ for module in iscsi_tcp sd_mod sg dm-mod; do
     modprobe $module
 done
 
+[ -z "$PAIRVOL_SYSTEMD" ] || . "$PAIRVOL_GUEST/systemd.sh"
 /bin/bash "$PAIRVOL_GUEST/agent.sh"
 echo "$PAIRVOL_NAME: agent ended with status $?"
 sync
