@@ -1,0 +1,181 @@
+"""The actions of the Pacemaker resource agent ``ocf:pairvol:quorum`` (OCF Resource Agent API 1.1). [IO]
+
+``start`` leaves a process behind, the defender, which renews the quorum disk. The monitor action cannot do that,
+because Pacemaker delays it under load and suspends it in maintenance mode. The resource is started as long as its
+state file exists. That file has the defender's pid and the node's reservation key, and the defender holds its lock.
+"""
+
+import fcntl
+import os
+import signal
+import sys
+import syslog
+from collections.abc import Mapping
+from enum import IntEnum
+from functools import cached_property
+from pathlib import Path
+from typing import NoReturn
+
+from initiator_shim.resource_agent import ownership
+from initiator_shim.resource_agent.linux import LinuxDisk, check_unused, find_disk, find_paths, set_queueing
+from initiator_shim.resource_agent.ownership import DiskError, NotOwner
+
+
+class ExitStatus(IntEnum):
+    """The OCF exit statuses that the agent uses."""
+
+    SUCCESS = 0
+    ERR_GENERIC = 1
+    ERR_UNIMPLEMENTED = 3
+    ERR_CONFIGURED = 6
+    NOT_RUNNING = 7
+
+
+class Resource:
+    """One quorum disk and its data volumes, from the environment of an action. Actions raise NotOwner or DiskError."""
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self._lun = environment.get("OCF_RESKEY_lun", "")
+        self._shim = environment.get("OCF_RESKEY_shim", "127.0.0.1:3261")
+        self._maps = [Path(name) for name in environment.get("OCF_RESKEY_data", "").split()]
+        self._name = environment.get("OCF_RESOURCE_INSTANCE", "quorum")
+        self._state = Path(environment.get("HA_RSCTMP", "/run"), f"pairvol-{self._name}.state")
+
+    def validate(self) -> ExitStatus:
+        """Check the parameters. The disks may be absent, because this node need not be logged in yet."""
+        if not self._lun.isdecimal():
+            return _fail(ExitStatus.ERR_CONFIGURED, "set lun to the quorum disk's LUN; see pairvol status")
+        if {each.parent for each in self._maps} != {Path("/dev/mapper")}:
+            return _fail(ExitStatus.ERR_CONFIGURED, "set data to /dev/mapper/WWID of each data volume")
+        return ExitStatus.SUCCESS
+
+    def start(self) -> ExitStatus:
+        """Win the quorum disk, and fence all other nodes from the data volumes."""
+        if status := self.validate():
+            return status
+        if self._state.exists():  # a node that has lost must not register again before it has been stopped
+            return self.monitor()
+        volumes = [find_paths(each, self._quorum) for each in self._maps]
+        for each in self._maps:
+            check_unused(each)
+        key = int.from_bytes(os.urandom(8)) or 1
+        ownership.win(self._quorum)
+        self._start_defender(key)
+        try:
+            for volume in volumes:
+                ownership.acquire(self._quorum, volume, key)
+        except (NotOwner, DiskError):
+            self.stop()
+            raise
+        for each in self._maps:
+            set_queueing(each, is_enabled=True)
+        return ExitStatus.SUCCESS
+
+    def monitor(self) -> ExitStatus:
+        """Check that this node is still the owner. If it is not, fail its queued I/O, so that it can unmount."""
+        if not self._state.exists():
+            return ExitStatus.NOT_RUNNING
+        try:
+            self._check_ownership()
+        except NotOwner:
+            for each in self._maps:
+                set_queueing(each, is_enabled=False)
+            raise
+        return ExitStatus.SUCCESS
+
+    def stop(self) -> ExitStatus:
+        """Stop renewing the quorum disk, and release it if it is reachable."""
+        if self._state.exists() and self._is_defended():
+            pid, _ = self._read_state()
+            os.kill(pid, signal.SIGKILL)
+            with self._state.open() as state:
+                fcntl.flock(state, fcntl.LOCK_SH)  # the last RESERVE must not follow the RELEASE
+            try:
+                ownership.release(self._quorum)
+            except DiskError as error:
+                self._warn(f"cannot release the quorum disk: {error}; the next node will challenge it")
+        self._state.unlink(missing_ok=True)
+        return ExitStatus.SUCCESS
+
+    @cached_property
+    def _quorum(self) -> LinuxDisk:
+        return find_disk(self._shim, self._lun)
+
+    def _check_ownership(self) -> None:
+        if not self._is_defended():
+            raise NotOwner("this node no longer renews the quorum disk; see journalctl -t pairvol-quorum")
+        _, key = self._read_state()
+        for each in self._maps:
+            try:
+                ownership.fence_others(self._quorum, find_paths(each, self._quorum), key)
+            except DiskError as error:
+                self._warn(f"cannot check the keys of {each}: {error}; continuing while the quorum disk is renewed")
+
+    def _start_defender(self, key: int) -> None:
+        with self._state.open("w") as state:
+            fcntl.flock(state, fcntl.LOCK_EX)
+            pid = os.fork()
+            if pid == 0:
+                self._defend()
+            state.write(f"{pid} {key:#x}\n")
+        os.setpgid(pid, pid)  # until its pid is saved, Pacemaker's timeout must kill the defender too
+
+    def _defend(self) -> NoReturn:
+        try:
+            null = os.open(os.devnull, os.O_RDWR)
+            for stream in (sys.stdin, sys.stdout, sys.stderr):
+                os.dup2(null, stream.fileno())
+            ownership.defend(self._quorum)
+        except DiskError as error:
+            self._warn(f"cannot renew the quorum disk: {error}; Pacemaker will stop the resources of this node")
+        finally:
+            os._exit(1)
+
+    def _is_defended(self) -> bool:
+        with self._state.open() as state:
+            try:
+                fcntl.flock(state, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
+
+    def _read_state(self) -> tuple[int, int]:
+        pid, key = self._state.read_text().split()
+        return int(pid), int(key, 16)
+
+    def _warn(self, text: str) -> None:
+        syslog.openlog("pairvol-quorum", facility=syslog.LOG_DAEMON)
+        syslog.syslog(syslog.LOG_WARNING, f"resource {self._name}: {text}")
+
+
+def _print_metadata() -> ExitStatus:
+    sys.stdout.write(Path(__file__).with_name("metadata.xml").read_text())
+    return ExitStatus.SUCCESS
+
+
+def _fail(status: ExitStatus, reason: str) -> ExitStatus:
+    sys.stderr.write(f"ocf-exit-reason:{reason}\n")  # crm_mon shows the text after this prefix
+    return status
+
+
+def main() -> ExitStatus:
+    """Run the action that the first argument names."""
+    resource = Resource(os.environ)
+    actions = {
+        "start": resource.start,
+        "stop": resource.stop,
+        "monitor": resource.monitor,
+        "validate-all": resource.validate,
+        "meta-data": _print_metadata,
+    }
+    action = actions.get(" ".join(sys.argv[1:]))
+    if action is None:
+        return _fail(ExitStatus.ERR_UNIMPLEMENTED, f"give one of the actions {', '.join(actions)}")
+    try:
+        return action()
+    except (NotOwner, DiskError, OSError) as error:
+        return _fail(ExitStatus.ERR_GENERIC, str(error))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

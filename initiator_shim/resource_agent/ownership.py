@@ -1,0 +1,146 @@
+"""The SCSI commands with which a cluster node wins the quorum disk, keeps it, and fences the other nodes. [IO]
+
+The quorum disk follows the challenge/defense protocol of Microsoft Cluster Server: the owner repeats RESERVE(6), and a
+challenger resets the LU and wins only if the owner has stopped. Each data volume has a persistent reservation of type
+Write Exclusive, All Registrants, under which only the owner is registered.
+
+A node can be paused between any two commands, and lose the quorum disk meanwhile. Three rules make that safe:
+
+1. A node registers only once per win, with a new key and before it mounts. Its queued writes therefore never regain
+   access.
+2. It reads the other keys after it has registered. Of two nodes, at least one sees the other and must preempt it.
+3. It renews the quorum disk between reading keys and preempting them, so it never preempts a later winner.
+
+The layouts are packed here, because importing ``construct`` would double the cost of each monitor action.
+"""
+
+import contextlib
+import struct
+import time
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+RENEWAL_INTERVAL_SECONDS = 1.0
+"""The arrays give an owner 4 s to answer a challenge."""
+RENEWAL_TIMEOUT_SECONDS = 15.0
+"""The time without a renewal after which a node gives up. It covers a restart of the shim, and is not a lease."""
+CHALLENGE_SECONDS = (5.0, 1.0, 2.0, 2.0)
+"""The pause before each RESERVE that follows the reset. The first leaves the LU to an owner at the same array."""
+
+_RESERVE_6 = bytes((0x16, 0, 0, 0, 0, 0))
+_RELEASE_6 = bytes((0x17, 0, 0, 0, 0, 0))
+_KEY_LIST_BYTES = 16384
+_READ_KEYS = struct.pack(">B6xHx", 0x5E, _KEY_LIST_BYTES)
+_PERSISTENT_RESERVE_OUT = 0x5F
+_RESERVE = 0x01
+_PREEMPT_AND_ABORT = 0x05
+_REGISTER_AND_IGNORE_EXISTING_KEY = 0x06
+_WRITE_EXCLUSIVE_ALL_REGISTRANTS = 0x07
+_APTPL = 0x01
+
+
+class DiskError(Exception):
+    """A command has failed. The message names the disk and the cause."""
+
+
+class Conflict(DiskError):
+    """A command has failed with RESERVATION CONFLICT."""
+
+
+class NotOwner(Exception):
+    """This node must not use the data volumes. The message gives the cause."""
+
+
+class Disk(Protocol):
+    """One path to a logical unit."""
+
+    def execute(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> bytes:
+        """Execute a command, repeating it after unit attentions, and return its data. Raises DiskError."""
+        ...
+
+    def reset(self) -> None:
+        """Send LOGICAL UNIT RESET. Raises DiskError."""
+        ...
+
+
+class DataVolume(NamedTuple):
+    """The paths of one node to a data volume. The one through the shim leads to the owner's primary."""
+
+    name: str
+    shim_path: Disk
+    other_paths: Sequence[Disk]
+
+
+def win(quorum: Disk) -> None:
+    """Become the owner of the quorum disk, challenging its owner if necessary. Raises NotOwner or DiskError."""
+    if _reserve(quorum):
+        return
+    quorum.reset()
+    for seconds in CHALLENGE_SECONDS:
+        time.sleep(seconds)
+        if _reserve(quorum):
+            return
+    raise NotOwner("another node defends the quorum disk, or the sites are disconnected; see pairvol health")
+
+
+def defend(quorum: Disk) -> None:
+    """Renew the quorum disk until that has failed for ``RENEWAL_TIMEOUT_SECONDS``, and then raise the last DiskError.
+
+    One conflict is not a loss: a challenger at the same array holds the reservation until its claim is refused.
+    """
+    renewed = time.monotonic()
+    while True:
+        time.sleep(RENEWAL_INTERVAL_SECONDS)
+        try:
+            quorum.execute(_RESERVE_6)
+            renewed = time.monotonic()
+        except DiskError:
+            if time.monotonic() - renewed > RENEWAL_TIMEOUT_SECONDS:
+                raise
+
+
+def release(quorum: Disk) -> None:
+    """Give up the quorum disk. Raises DiskError.
+
+    The node's keys stay. Without a registrant the reservation would end, and nodes fenced earlier could write again.
+    """
+    quorum.execute(_RELEASE_6)
+
+
+def acquire(quorum: Disk, volume: DataVolume, key: int) -> None:
+    """Make the quorum winner the only writer of ``volume``, under a new ``key``. Raises NotOwner or DiskError."""
+    _reserve_out(volume.shim_path, _REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
+    for path in volume.other_paths:
+        with contextlib.suppress(DiskError):  # the other site may be lost, and its secondary accepts no write anyway
+            _reserve_out(path, _REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
+    fence_others(quorum, volume, key)
+    _reserve_out(volume.shim_path, _RESERVE, key, 0)
+
+
+def fence_others(quorum: Disk, volume: DataVolume, key: int) -> None:
+    """Remove all registrations but those of ``key``, and abort their commands at both arrays.
+
+    Raises NotOwner if ``key`` itself has been removed, and Conflict or another DiskError if a command fails.
+    """
+    listed = volume.shim_path.execute(_READ_KEYS, data_in_length=_KEY_LIST_BYTES)
+    (length,) = struct.unpack_from(">4xI", listed)
+    keys = set(struct.unpack_from(f">{length // 8}Q", listed, 8))
+    if key not in keys:
+        raise NotOwner(f"another node has fenced this one from {volume.name}")
+    for other in keys - {key}:
+        quorum.execute(_RESERVE_6)
+        _reserve_out(volume.shim_path, _PREEMPT_AND_ABORT, key, other)
+
+
+def _reserve(quorum: Disk) -> bool:
+    try:
+        quorum.execute(_RESERVE_6)
+    except Conflict:
+        return False
+    return True
+
+
+def _reserve_out(path: Disk, action: int, key: int, action_key: int) -> None:
+    parameters = struct.pack(">QQ4xB3x", key, action_key, _APTPL)
+    cdb = struct.pack(">BBB2xIx", _PERSISTENT_RESERVE_OUT, action, _WRITE_EXCLUSIVE_ALL_REGISTRANTS, len(parameters))
+    path.execute(cdb, parameters)

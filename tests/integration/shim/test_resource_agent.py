@@ -1,0 +1,155 @@
+"""Pacemaker's resource agent, with real arrays and shims. ``tests/system/clusters`` runs it on Linux and Pacemaker."""
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from initiator_shim.device import Device
+from initiator_shim.resource_agent import ownership
+from initiator_shim.resource_agent.ownership import Conflict, DataVolume, NotOwner
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
+from target.harness.arrays import Program
+from target.harness.waiting import wait_until
+from tests.support.quorum_sites import QUORUM_LUN, QuorumHost, quorum_sites
+from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6
+
+AGENT = "initiator_shim.resource_agent"
+DATA_LUN = 1
+WRITE_10 = "2a 00 00 00 00 00 00 00 01 00"
+FENCED = [RESERVATION_CONFLICT] * 2
+KEYS = itertools.count(1)
+
+
+class DevicePath:
+    """A path for the agent that calls ``before_command`` first."""
+
+    def __init__(self, device: Device, before_command: Callable[[], None]) -> None:
+        self._device = device
+        self._before_command = before_command
+
+    def execute(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> bytes:
+        self._before_command()
+        reply = self._device.send(cdb, write=data_out, read=data_in_length)
+        if reply.status == RESERVATION_CONFLICT:
+            raise Conflict
+        assert reply.is_good, reply
+        return reply.data
+
+    def reset(self) -> None:
+        self._device.reset()
+
+
+class Node:
+    """A host with the quorum disk, and with paths to the data volume through its shim and at the other site."""
+
+    def __init__(self, host: QuorumHost, other_site: Program, stack: ExitStack) -> None:
+        def log_in(server: Program, lun: int) -> Device:
+            url = f"iscsi://127.0.0.1:{server.port}/{server.iqn}/{lun}"
+            account = host.chap.user, host.chap.secret.value.decode()
+            return stack.enter_context(Device(url, host.iqn, chap=account, retry_unit_attention=True))
+
+        self._devices = [log_in(host.shim, QUORUM_LUN), log_in(host.shim, DATA_LUN), log_in(other_site, DATA_LUN)]
+        self._key = 0
+
+    def _find_disks(self, before_command: Callable[[], None] = lambda: None) -> tuple[DevicePath, DataVolume]:
+        quorum, near, far = (DevicePath(device, before_command) for device in self._devices)
+        return quorum, DataVolume("data", near, [far])
+
+    async def take_quorum_disk(self, previous: "Node") -> None:
+        """Become the owner without the seconds that a challenge takes."""
+        ownership.release(previous._find_disks()[0])
+        await wait_until(lambda: self._devices[0].send(RESERVE_6).is_good, within=TIMEOUT_SECONDS)
+
+    def challenge(self) -> None:
+        ownership.win(self._find_disks()[0])
+
+    def acquire(self, before_command: Callable[[], None] = lambda: None) -> None:
+        self._key = next(KEYS)
+        ownership.acquire(*self._find_disks(before_command), self._key)
+
+    def monitor(self) -> None:
+        ownership.fence_others(*self._find_disks(), self._key)
+
+    def write(self) -> list[int]:
+        """Return the status of a write through the shim, and of one at the other site."""
+        return [device.send(WRITE_10, write=bytes(512)).status for device in self._devices[1:]]
+
+
+@pytest.fixture
+async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:
+    async with quorum_sites(tmp_path) as lab:
+        await lab.run("volume add data 1M --active-passive --group quorum")
+        host1 = await lab.add_host("node1", "berlin", "--group quorum")
+        host2 = await lab.add_host("node2", "paris", "--group quorum")
+        with ExitStack() as stack:
+            yield Node(host1, lab.sites.paris, stack), Node(host2, lab.sites.berlin, stack)
+
+
+@pytest.mark.slow
+async def test_challenger_fences_an_owner_that_has_stopped_renewing(nodes: tuple[Node, Node]) -> None:
+    for node in nodes:
+        node.challenge()
+        node.acquire()
+        assert node.write()[0] == GOOD
+    assert nodes[0].write() == FENCED
+
+
+async def test_node_that_is_paused_before_any_command_cannot_displace_the_winner(nodes: tuple[Node, Node]) -> None:
+    loser, winner = nodes
+    await loser.take_quorum_disk(winner)
+    loser.acquire()
+    await winner.take_quorum_disk(loser)
+    winner.acquire()
+    with pytest.raises(NotOwner, match="fenced"):
+        loser.monitor()
+    assert loser.write() == FENCED
+
+    commands_left = 0
+
+    def pause() -> None:
+        nonlocal commands_left
+        commands_left -= 1
+        if commands_left == 0:
+            asyncio.run(winner.take_quorum_disk(loser))
+            winner.acquire()
+
+    for position in range(1, 7):  # REGISTER twice, READ KEYS, RESERVE(6), PREEMPT AND ABORT, RESERVE
+        await loser.take_quorum_disk(winner)
+        commands_left = position
+        with pytest.raises((NotOwner, Conflict)):
+            await asyncio.to_thread(loser.acquire, pause)
+        winner.monitor()
+        assert winner.write()[0] == GOOD
+        assert loser.write() == FENCED
+
+
+@pytest.mark.parametrize(
+    ("action", "parameters", "status", "reason"),
+    [
+        ("monitor", "", 7, ""),
+        ("stop", "", 0, ""),
+        ("promote", "", 3, "one of the actions"),
+        ("validate-all", "lun=0 data=/dev/mapper/a", 0, ""),
+        ("validate-all", "data=/dev/mapper/a", 6, "set lun"),
+        ("start", "lun=0 data=/dev/sda", 6, "set data"),
+        ("start", "lun=0 data=/dev/mapper/a shim=127.0.0.1:1", 1, "pairvol host add"),
+    ],
+)
+async def test_action_without_disks_has_its_ocf_status(
+    tmp_path: Path, action: str, parameters: str, status: int, reason: str
+) -> None:
+    variables = [f"OCF_RESKEY_{each}" for each in parameters.split()]
+    result = await run_module(AGENT, action, wrapper=["env", f"HA_RSCTMP={tmp_path}", *variables])
+    assert result.status == status
+    assert reason in result.error
+    assert len(result.error.splitlines()) == bool(reason)
+
+
+async def test_metadata_lists_the_parameters() -> None:
+    metadata = ElementTree.fromstring((await run_module(AGENT, "meta-data")).output)  # noqa: S314
+    assert [each.get("name") for each in metadata.iter("parameter")] == ["lun", "data", "shim"]

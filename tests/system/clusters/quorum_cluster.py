@@ -1,0 +1,175 @@
+"""The cluster of ``target/docs/pacemaker.md``: two guests with systemd, set up with the commands of that page."""
+
+import asyncio
+import re
+import shlex
+import sys
+import time
+import uuid
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+
+from target.harness.waiting import wait_until
+from tests.support.pages import page
+from tests.system.clusters.cluster import GUEST_SCRIPTS, System
+from tests.system.clusters.records import Acknowledged, active, parse
+from tests.system.clusters.sites import SITE_NAMES, SITES, Sites
+from tests.system.linux.guest import Guest
+from tests.system.linux.guest_files import GuestFiles, run_tool
+from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands, make_setup_script
+
+RECOVERY_SECONDS = 300.0
+POLL_SECONDS = 3.0
+"""Interval between the polls that run a command in a guest."""
+
+
+class EmptySites(Sites):
+    """Two sites without a witness, and at first without volumes."""
+
+    async def _begin(self) -> None:
+        await self._set_up_sites()
+
+    async def _repair_third_site(self) -> None:
+        pass
+
+    async def until_whole(self) -> None:
+        async def is_healthy() -> bool:
+            return (await self.run(0, "health")).status == 0
+
+        await wait_until(is_healthy, within=RECOVERY_SECONDS, interval=POLL_SECONDS, what="HEALTHY")
+
+
+class Node:
+    """A cluster node at ``site``. Its files survive a power cut, so it rejoins by booting."""
+
+    guest: Guest
+
+    def __init__(self, site: int, files: GuestFiles, sites: Sites) -> None:
+        self.site = site
+        self.name = f"node{site + 1}"
+        self.address = f"192.0.2.{101 + site}"
+        self._files = files
+        self._sites = sites
+        self._disk = sites.directory / f"{self.name}.img"
+        self._shares: list[Path] = []
+
+    async def install(self) -> None:
+        """Boot from an empty disk, and install the software that the page requires."""
+        run_tool("mkfs.ext4", "-q", str(self._disk), "1G")
+        await self.boot()
+        variables = {"NUMBER": self.site + 1, "PYTHON": f"python3.{sys.version_info.minor}"}
+        await self.guest.run(f"{GUEST_SCRIPTS}/install_node.sh", variables)
+
+    async def boot(self) -> None:
+        directory = self._sites.directory / f"{self.name}-{len(self._shares) + 1}"
+        directory.mkdir()
+        self.guest = await Guest.boot(self.site + 1, self._files, self._sites.switches, directory, self._disk)
+        self._shares.append(directory / self.guest.name)
+
+    async def kill(self) -> None:
+        if self._shares:
+            await self.guest.kill()
+
+    async def run(self, commands: str) -> str:
+        """Run shell commands that must succeed, and return their output. Raises StepFailed."""
+        script = self._shares[-1] / f"{uuid.uuid4()}.sh"
+        script.write_text(commands)
+        return await self.guest.run(f"{GUEST_SCRIPTS}/command.sh", {"NAME": script.name}, RECOVERY_SECONDS)
+
+    async def until(self, condition: str) -> None:
+        """Wait until a shell command succeeds. Raises StepFailed."""
+        await self.run(f"until {condition}; do sleep {POLL_SECONDS}; done")
+
+    async def write_file(self, path: str, text: str) -> None:
+        await self.run(f"mkdir -p {Path(path).parent}; printf %s {shlex.quote(text)} >{path}")
+
+    @property
+    def journal(self) -> str:
+        """The system log of the current boot."""
+        return (self._shares[-1] / "journal.log").read_text(errors="replace")
+
+    def acknowledged(self) -> list[Acknowledged]:
+        """Return the records whose fsync has succeeded on this node, in all its boots."""
+        logs = [share / "acknowledged" for share in self._shares]
+        return [record for log in logs if log.exists() for record in parse(log.read_text(), self.site)]
+
+
+class QuorumCluster:
+    """The sites and the nodes. ``wwid`` is that of the data volume."""
+
+    def __init__(self, sites: Sites, nodes: list[Node]) -> None:
+        self.sites = sites
+        self.nodes = nodes
+        self.wwid = ""
+
+    async def set_up_storage(self) -> None:
+        for command in list_commands("pacemaker", "Set up the storage"):
+            output = await self.run(command)
+            if "volume add data" in command.text:
+                self.wwid = PLACEHOLDERS["WWID"].findall(output)[0]
+            for node in self.nodes:
+                if re.search(f"host add .*:{node.name}", command.text):
+                    await node.run(make_setup_script(output))
+
+    async def set_up_cluster(self) -> None:
+        for block in page("target/docs/pacemaker.md").blocks:
+            if path := re.match(r"# (/\S+)\n", block.text):
+                await asyncio.gather(*(node.write_file(path[1], self._fill_in(block.text)) for node in self.nodes))
+        for command in list_commands("pacemaker", "Set up the cluster"):
+            await self.run(command)
+        await asyncio.gather(*(node.run("sync") for node in self.nodes))
+
+    async def run(self, command: Command) -> str:
+        """Run a command of the page, check its output against the page, and return it."""
+        text = self._fill_in(command.text)
+        if command.machine in SITE_NAMES:
+            output = await self.sites.cli(SITE_NAMES.index(command.machine), *shlex.split(text)[1:])
+        else:
+            nodes = [node for node in self.nodes if command.machine in (node.name, "nodes")]
+            output = "".join(await asyncio.gather(*(node.run(text) for node in nodes)))
+        command.check(0, output)
+        return output
+
+    def _fill_in(self, text: str) -> str:
+        return text.replace("WWID", self.wwid)
+
+    def acknowledged(self) -> list[Acknowledged]:
+        return [record for node in self.nodes for record in node.acknowledged()]
+
+    async def until_writing(self, node: Node) -> None:
+        """Wait until ``node`` has written several more records."""
+        count = len(node.acknowledged()) + 10
+        what = f"records from {node.name}"
+        await wait_until(lambda: len(node.acknowledged()) > count, within=RECOVERY_SECONDS, interval=1, what=what)
+
+    async def until_whole(self) -> tuple[Node, Node]:
+        """Wait until one node writes, the other stands by without failures, and the sites are healthy. Return both."""
+
+        async def is_whole() -> bool:
+            status = await self.nodes[0].run("crm_mon -1 --inactive || true")
+            is_calm = not re.search("Failed|FAILED|Stopp|Starting|DC: NONE", status)
+            return is_calm and "Online: [ node1 node2 ]" in status and bool(active(self.acknowledged(), time.time()))
+
+        await wait_until(is_whole, within=RECOVERY_SECONDS, interval=POLL_SECONDS, what="both nodes online")
+        await self.nodes[0].run("crm_resource --wait")
+        await wait_until(is_whole, within=RECOVERY_SECONDS, interval=POLL_SECONDS, what="a calm cluster")
+        (site,) = active(self.acknowledged(), time.time())
+        await self.sites.until_whole()
+        return self.nodes[site], self.nodes[1 - site]
+
+
+@asynccontextmanager
+async def nodes_with_storage(directory: Path) -> AsyncIterator[QuorumCluster]:
+    """Yield a cluster whose nodes have their disks, but do not run Pacemaker yet."""
+    async with AsyncExitStack() as stack:
+        files = stack.enter_context(System.STABLE.files())
+        sites = await EmptySites.start(directory)
+        stack.push_async_callback(sites.stop)
+        cluster = QuorumCluster(sites, [Node(site, files, sites) for site in SITES])
+        async with asyncio.TaskGroup() as installations:
+            for node in cluster.nodes:
+                stack.push_async_callback(node.kill)
+                installations.create_task(node.install())
+        await cluster.set_up_storage()
+        yield cluster
