@@ -6,6 +6,8 @@ from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.errors import UserError
+from storage_model.formats import from_json_value
+from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.protocol.management import (
     MANAGEMENT_LUN,
     MAX_REPLY_BYTES,
@@ -51,6 +53,22 @@ async def run_command(
             raise reply.error.to_error()
         if reply.result is not None:
             return reply.result
+
+
+async def call_array(
+    executor: CommandExecutor, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
+) -> ResultT:
+    """Run a command in the array, without --force, and return its result. Raises UserError or SessionError."""
+    reply = await run_command(executor, ManagementRequest(spec.name, request.as_json()), timeout)
+    return decode_result(spec.result, reply)
+
+
+def decode_result(kind: type[ResultT], reply: JsonObject) -> ResultT:
+    """Convert the array's reply to the type ``kind``. Raises UserError."""
+    try:
+        return from_json_value(kind, reply)
+    except ValueError as error:
+        raise UserError(f"the array's reply is malformed: {error}", fix="use the pairvol of its version") from None
 
 
 def _check(outcome: ScsiOutcome) -> None:

@@ -186,6 +186,10 @@ class Array:
         """Return the health of this array and its peer. Waits for neither a disk nor the peer."""
         return self._health.evaluate()
 
+    def publish_health(self) -> None:
+        """Send this array's health facts to the peer without waiting for the next sample."""
+        self._health.publish()
+
     def report(self, nexus: ITNexus) -> ArrayReport:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         config = replace(self.config, volumes=(*self.config.volumes, *self.volumes.offline.volumes))

@@ -230,6 +230,7 @@ class HealthMonitor:
         self._tasks = BackgroundTasks("health")
         self._is_running = False
         self._changed_at = 0.0
+        self._published: tuple[Peer, SiteFacts] | None = None
 
     def start(self) -> None:
         """Start sampling in the background."""
@@ -279,8 +280,15 @@ class HealthMonitor:
             return None
         return replace(facts, site=peer.sites.peer_site)
 
+    def publish(self) -> None:
+        """Gather this array's facts, and send them to the peer if they have changed."""
+        facts = self._gather(self._decode_peer_facts())
+        peer = self._remote.peer
+        if peer is not None and self._published != (peer, facts):
+            self._published = peer, facts
+            peer.publish_facts(facts.encode())
+
     async def _sample_forever(self) -> None:
-        sent: tuple[Peer, SiteFacts] | None = None
         last_state = None
         for number in count():
             blocked = {name for name, volume in self._volumes.items() if _is_blocked(volume)}
@@ -290,11 +298,8 @@ class HealthMonitor:
             if blocked or state != last_state:
                 last_state, self._changed_at = state, time.monotonic()
             if self.is_due(number):
-                facts = self._gather(self._decode_peer_facts())
+                self.publish()
                 self._history.expire()
-                if peer is not None and sent != (peer, facts):
-                    sent = peer, facts
-                    peer.publish_facts(facts.encode())
             await asyncio.sleep(SAMPLE_SECONDS * self._slowdown)
 
     @staticmethod

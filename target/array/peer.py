@@ -351,12 +351,14 @@ class Peer:
                 await self._registers.exchange_retirements()
 
     def poll_witness_now(self) -> None:
-        """Start the next poll of the witness and send the next heartbeat without waiting for their intervals.
+        """Poll the witness, send a heartbeat and select the first arbiter without waiting for their intervals.
 
         Use this only while the pairs are being set up, because the tolerance for failures is counted in polls.
         """
         self._witness_timer.expire()
         self._failover.send_heartbeat()
+        for select_first_arbiter in filter(None, [group.replicas.on_saved for group in self.groups]):
+            select_first_arbiter()  # the pairs may have reached PAIR before the witness was usable
 
     async def crash(self) -> None:
         """Close the link at once, for tests. :meth:`stop` then hands over no pair and clears no write-intent log."""

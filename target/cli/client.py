@@ -10,10 +10,8 @@ from functools import partial
 from typing import Any, Generic
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
+from initiator_shim.management_client import decode_result, run_command
 from initiator_shim.pair_control.exit_codes import OK
-from storage_model.errors import UserError
-from storage_model.formats import from_json_value
 from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, RequestT, ResultT
 from storage_model.management.plan import Plan
 from storage_model.protocol.management import JsonObject, ManagementRequest
@@ -97,8 +95,8 @@ class Call(Generic[RequestT, ResultT]):
             print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
             raise
         if DRY_RUN in args.request.arguments:
-            return print_plan(args, _decode_result(Plan, reply), is_confirmed=args.force)
-        result = _decode_result(self.spec.result, reply)
+            return print_plan(args, decode_result(Plan, reply), is_confirmed=args.force)
+        result = decode_result(self.spec.result, reply)
         print_result(args, reply, self.format_result(result))
         if self.follow is not None:
             await self.follow(session, args, result)
@@ -162,22 +160,6 @@ def print_plan(args: argparse.Namespace, plan: Plan, *, is_confirmed: bool = Tru
     """Print the output of --dry-run, and return its exit status."""
     print_result(args, plan.as_json(), plan.format(is_confirmed=is_confirmed))
     return OK
-
-
-async def call_array(
-    session: IscsiSession, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
-) -> ResultT:
-    """Run a command in the array, without --force, and return its result. Raises UserError or SessionError."""
-    reply = await run_command(session, ManagementRequest(spec.name, request.as_json()), timeout)
-    return _decode_result(spec.result, reply)
-
-
-def _decode_result(kind: type[ResultT], reply: JsonObject) -> ResultT:
-    """Convert the array's reply to the type ``kind``. Raises UserError."""
-    try:
-        return from_json_value(kind, reply)
-    except ValueError as error:
-        raise UserError(f"the array's reply is malformed: {error}", fix="use the pairvol of its version") from None
 
 
 def print_result(args: argparse.Namespace, result: JsonObject, text: str) -> None:

@@ -4,13 +4,13 @@ from collections.abc import Iterable
 
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import call_array
 from initiator_shim.pair_control.display import PairUnit
 from storage_model.management.pair import PAIR_FORWARD, PAIR_PEER_STATUS, Action, ForwardRequest, PeerStatusRequest
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PairControlOut, PairOption, PairOut
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from target.cli.client import call_array
 from target.cli.connection import AnonymousSession
 
 _ACTIONS: dict[PairOut, Action] = {PairOut.SPLIT: "split", PairOut.SWAP_RESYNC: "swap", PairOut.VERIFY: "verify"}

@@ -9,6 +9,7 @@ from dataclasses import replace
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import call_array
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
 from initiator_shim.pair_control.display import PairUnit, as_json, select_by_name, select_group
 from initiator_shim.pair_control.operations import find_pairs
@@ -22,7 +23,7 @@ from storage_model.management.volumes import VOLUME_LOCATE, VolumeLocateRequest
 from storage_model.pair.states import PairState
 from storage_model.protocol.array_report import ArrayReport, UnitReport
 from storage_model.protocol.pair_status import StatusFlag
-from target.cli.client import Runner, call_array
+from target.cli.client import Runner
 from target.cli.connection import AnonymousSession
 
 POLL_SECONDS = 0.2

@@ -13,20 +13,24 @@ from storage_model.errors import UserError
 from target.array.fault_control.http_control import serving_http_control
 from target.cli.array import parse_fault_control
 from target.cli.commands.serve import parse_array_arguments
+from target.configuration.access import AccessConfig, check_luns
 from target.configuration.config import ArrayConfig
-from target.configuration.options import apply_options, parse_volume_option
+from target.configuration.options import apply_options, parse_access_option, parse_volume_option
+from target.configuration.portals import all_portal_groups
 from target.configuration.schema import parse_address
 from target.embedded.faults import UnusedFaultWarning
 from target.embedded.http_sites import SiteResources
-from target.embedded.sites import StretchedPair
+from target.embedded.sites import ArrayPair, StretchedPair, TwoSites
 
 _HONOURED_OPTIONS = (
     "volume portal access discovery login log_level allow_faults fault_control fault_token_file fault_token_env".split()
 )
+_OPTIONS_WITHOUT_SHIMS = ("portal", "access", "discovery")
+"""The options that do not apply to shims, which listen on loopback and have no account."""
 
 
 @asynccontextmanager
-async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[StretchedPair, str]]:
+async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[TwoSites, str]]:
     """Run two sites in a temporary directory. Yield them and the URL of their control interface. Raises UserError."""
     _check_options(options)
     control = parse_fault_control(options, allows_faults=True)
@@ -34,7 +38,7 @@ async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[Stre
     with (
         warnings.catch_warnings(action="ignore", category=UnusedFaultWarning),  # pairvol run prints these itself
         TemporaryDirectory(prefix="pairvol-") as directory,
-        closing(StretchedPair(Path(directory), partial(_configure, options))) as pair,
+        closing(_start_sites(options, Path(directory))) as pair,
         closing(SiteResources(pair)) as resources,
     ):
         async with serving_http_control(resources.list_routes(), *control) as url:
@@ -43,12 +47,16 @@ async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[Stre
 
 def _check_options(options: argparse.Namespace) -> None:
     for name, default in vars(parse_array_arguments([])).items():
-        if name not in _HONOURED_OPTIONS and getattr(options, name) != default:
+        if getattr(options, name) == default:
+            continue
+        if options.quorum and name in _OPTIONS_WITHOUT_SHIMS:
+            raise UserError(f"--{name} cannot be combined with --quorum", fix="omit one of them")
+        if name not in _HONOURED_OPTIONS:
             raise UserError(f"--{name.replace('_', '-')} cannot be combined with --two-sites", fix="omit one of them")
     if options.volume and (len(options.volume) > 1 or {",", "="}.intersection(options.volume[0])):
         raise UserError(
             f"--volume {options.volume[-1]}: --two-sites serves one volume without settings",
-            fix="give only its size, as in --volume 1G",
+            fix="give only its size, as in --volume 1G; --quorum adds a quorum disk",
         )
     ports = [parse_address(text, "--portal").port for text in options.portal or ()]
     if ports and (len(ports) != 2 or 0 in ports):
@@ -58,9 +66,20 @@ def _check_options(options: argparse.Namespace) -> None:
         )
 
 
+def _start_sites(options: argparse.Namespace, directory: Path) -> ArrayPair | StretchedPair:
+    size = str(parse_volume_option(options.volume[0], 0).size_bytes) if options.volume else None
+    kind = ArrayPair if options.quorum else StretchedPair
+    return kind(directory, size=size, access=_parse_access(options), configure=partial(_configure, options))
+
+
+def _parse_access(options: argparse.Namespace) -> list[AccessConfig]:
+    """Return the rules of ``--access`` as if they came from a file, because ``host add`` refuses to extend options."""
+    rules = [parse_access_option(text, number) for number, text in enumerate(options.access or ())]
+    check_luns(rules, {0})
+    return [replace(rule, origin=replace(rule.origin, option_names=None)) for rule in rules]
+
+
 def _configure(options: argparse.Namespace, site: str, config: ArrayConfig) -> ArrayConfig:
-    if options.volume:
-        size_bytes = parse_volume_option(options.volume[0], 0).size_bytes
-        config = replace(config, volumes=(replace(config.volumes[0], size_bytes=size_bytes),))
-    portal = options.portal and [f"{options.portal['ab'.index(site)]},{config.portal_groups[0].tag}"]
-    return apply_options(config, vars(options) | {"portal": portal})
+    tag = all_portal_groups(config.portals, config.portal_groups)[0].tag
+    portal = options.portal and [f"{options.portal['ab'.index(site)]},{tag}"]
+    return apply_options(config, vars(options) | {"portal": portal, "volume": None, "access": None})

@@ -14,6 +14,7 @@ from initiator_shim.device import Device, Rewrite
 from storage_model.errors import UserError
 from storage_model.faults.requests import RequestKind
 from storage_model.faults.syntax import parse_fault
+from storage_model.nexus import is_full_name
 from storage_model.process.loop_thread import LoopThread
 from storage_model.volume import Buffer
 from target.array.array import Array
@@ -166,10 +167,9 @@ class IscsiArray:
         ``rewrite`` gets each outgoing PDU, and returns its replacement: a PDU, a list of PDUs, or the bytes to send.
         """
         target_port = self.ports[0] if port is None else self.port(port)
-        name = host if host.startswith(("iqn.", "eui.", "naa.")) else _HOST_PREFIX + host
         device = Device(
             f"iscsi://{target_port.address}/{self.iqn}/{lun}",
-            name,
+            expand_host_name(host),
             chap=self._chap if chap is None else chap,
             timeout=timeout,
             digests=digests,
@@ -387,6 +387,11 @@ class Port:
 
     def __repr__(self) -> str:
         return f"<Port {self.number} at {self.address}>"
+
+
+def expand_host_name(host: str) -> str:
+    """Return the initiator name for ``host``, which is an iSCSI name or a short name such as ``host-a``."""
+    return host if is_full_name(host) else _HOST_PREFIX + host
 
 
 def _check_bytes(data: Buffer) -> bytes:

@@ -1,4 +1,4 @@
-"""The HTTP resources of two sites: the methods of ``StretchedPair``, and each array's below ``/sites/NAME``. [IO]"""
+"""The HTTP resources of two sites: the methods of their fixture, and each array's below ``/sites/NAME``. [IO]"""
 
 import asyncio
 import time
@@ -13,7 +13,8 @@ from aiohttp import web
 from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_seconds
 from target.array.fault_control.http_control import ArrayResources, Handler, describe_routes, read_text
-from target.embedded.sites import WAIT_SECONDS, Site, StretchedPair
+from target.embedded.site import Site
+from target.embedded.sites import WAIT_SECONDS, ArrayPair, StretchedPair
 
 _T = TypeVar("_T")
 _POLL_SECONDS = 0.01
@@ -23,7 +24,7 @@ _FOR_UNPAIRED_ARRAYS = ("/power-cut", "/snapshots")
 class SiteResources:
     """The request handlers. The blocking methods of ``pair`` run in one thread, so that none sees half a restart."""
 
-    def __init__(self, pair: StretchedPair) -> None:
+    def __init__(self, pair: ArrayPair | StretchedPair) -> None:
         self._pair = pair
         self._thread = ThreadPoolExecutor(1, "pairvol-sites")
 
@@ -38,12 +39,20 @@ class SiteResources:
             web.post("/link/cut", self._cut_link),
             web.post("/link/delay", self._delay_link),
             web.post("/link/restore", partial(self._change, pair.link.restore)),
-            web.post("/witness/stop", partial(self._change, pair.witness.stop)),
-            web.post("/witness/start", partial(self._change, pair.witness.start)),
-            web.get("/wait/failover", partial(self._wait, pair.wait_for_failover)),
             web.get("/wait/mirrored", partial(self._wait, pair.wait_until_mirrored)),
-            web.get("/wait/protected", partial(self._wait, pair.wait_until_protected)),
         ]
+        if isinstance(pair, ArrayPair):
+            routes += [
+                web.get("/owner", partial(self._report_owner, pair)),
+                web.get("/wait/armed", partial(self._wait, pair.wait_until_armed)),
+            ]
+        else:
+            routes += [
+                web.post("/witness/stop", partial(self._change, pair.witness.stop)),
+                web.post("/witness/start", partial(self._change, pair.witness.start)),
+                web.get("/wait/failover", partial(self._wait, pair.wait_for_failover)),
+                web.get("/wait/protected", partial(self._wait, pair.wait_until_protected)),
+            ]
         for site in pair.a, pair.b:
             prefix, own = f"/sites/{site.name}", {"/kill": site.kill, "/restart": site.restart}
             routes += [web.post(prefix + path, partial(self._change, method)) for path, method in own.items()]
@@ -58,7 +67,12 @@ class SiteResources:
 
     async def _describe(self, request: web.Request) -> web.Response:
         state = await self._call(self._pair.describe)
-        return web.json_response({"urls": self._pair.urls, "state": state, "routes": describe_routes(request.app)})
+        urls = self._pair.a.public_urls + self._pair.b.public_urls
+        return web.json_response({"urls": urls, "state": state, "routes": describe_routes(request.app)})
+
+    async def _report_owner(self, pair: ArrayPair, request: web.Request) -> web.Response:
+        owner, site = await self._call(pair.find_owner)
+        return web.json_response({"owner": owner, "site": None if site is None else site.name})
 
     async def _change(self, method: Callable[[], None], request: web.Request) -> web.Response:
         await self._call(method)

@@ -32,14 +32,17 @@ class Link:
     """The replication link between two sites. Its faults affect neither hosts nor the witness.
 
     It is a proxy at ``address`` that forwards to ``target``. ``wait_for_loss`` blocks until the arrays have detected a
-    cut.
+    cut. A new link holds its connections until :meth:`restore`, so that the first one waits for the second site.
     """
 
     def __init__(self, target: Address, wait_for_loss: Callable[[], None]) -> None:
+        self.target = target
         self.is_cut = False
         self._wait_for_loss = wait_for_loss
         with ExitStack() as stack:
-            self._thread, self._proxy = LoopThread("replication link"), LinkProxy(target)
+            self._proxy = LinkProxy(target)
+            self._proxy.hold()
+            self._thread = LoopThread("replication link")
             stack.callback(self._thread.stop)
             self.address = Address(*self._thread.run(self._proxy.listen()))
             stack.callback(lambda: self._thread.run(self._proxy.close()))

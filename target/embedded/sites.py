@@ -1,177 +1,72 @@
-"""Two replicating arrays in threads of the test process. [IO]"""
+"""Two replicating sites in threads of the test process. [IO]
+
+They are set up as an operator would, with the code of ``pairvol init``, ``join``, ``volume add`` and ``host add``.
+"""
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from functools import partial
+from ipaddress import ip_network
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import TypeVar
 
-from initiator_shim.config import ShimConfig, parse_unit_url
-from initiator_shim.device import Device
-from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
+from storage_model.management.catalog import Mode
+from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest
 from storage_model.options.address import Address
+from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
-from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.array.fault_control.control import Testbed
-from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
+from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
-from target.embedded.array import IscsiArray
 from target.embedded.network import Link, Witness, reserve_port
-from target.replication.control.control import PairControl
+from target.embedded.site import Site
+from target.management.setup.bundle import Bundle
+from target.management.setup.commands import SiteOptions, init, join
 
 _T = TypeVar("_T")
 
 WAIT_SECONDS = 20.0
 """The default time limit of the methods that wait for a state."""
 _POLL_SECONDS = 0.002
-_SERIALS = {"a": "30095", "b": "30096"}
-_SITE_TEMPLATE = """
-[array]
-iqn = "iqn.2026-11.org.pairvol:site-{site}"
-serial = "{serial}"
-state_dir = "state-{site}"
-portals = []
-allow_faults = true
-[[portal_groups]]
-tag = {tag}
-portals = ["{portal}"]
-[remote_copy]
-listen = "{listen}"
-peer = "{peer}"
-peer_serial = "{peer_serial}"
-"""
-_PAIR_TEMPLATE = """
-[[volumes]]
-name = "{name}"
-size = "{size}"
-file = "{name}.img"
-quorum = {quorum}
-[[pairs]]
-name = "{name}"
-volume = "{name}"
-active_active = {stretched}
-"""
+_LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1"))
+_OPEN_ACCESS = (AccessConfig(addresses=_LOOPBACK, admin=True), AccessConfig())
+"""The rules for initiators that ``host add`` has not added. Those on this machine may also send pair-control CDBs."""
 
 
-class Site(IscsiArray):
-    """The array at site ``name``, ``"a"`` or ``"b"``. It can be killed and restarted.
+class TwoSites(ABC):
+    """The sites ``a`` and ``b`` (each a :class:`Site`), and the :class:`Link` between them. Raises UserError.
 
-    ``urls`` address the array directly. In an :class:`ArrayPair`, ``shim_urls`` address the same LUNs through a shim.
-    """
-
-    def __init__(self, name: str, source: ConfigSource) -> None:
-        self.name = name
-        self.is_running = False
-        self.shim_urls: tuple[str, ...] = ()
-        super().__init__(source)
-
-    async def _start(self) -> None:
-        await super()._start()
-        self.is_running = True
-
-    async def _stop(self) -> None:
-        if self.is_running:
-            self.is_running = False
-            await super()._stop()
-
-    async def _crash(self) -> None:
-        await self.array.crash()
-        await self._stop()
-
-    def __repr__(self) -> str:
-        return f"<site {self.name}>"
-
-    def kill(self) -> None:
-        """Crash the array, as SIGKILL would. Does nothing if it is not running.
-
-        Hosts and the peer only see their connections close. Writes in the page cache survive.
-        """
-        if self.is_running:
-            self.thread.run(self._crash())
-
-    def restart(self) -> None:
-        """Kill the array if it is running, and start it from its files with the same URLs. Does not await the peer."""
-        self.kill()
-        self.thread.run(self._start())
-
-    def power_cut(self, seed: int | None = None) -> NoReturn:
-        """Raise UserError, because the loss of unflushed writes cannot be simulated for a replicated volume."""
-        raise UserError(f"site {self.name}: power_cut() is not available for replicated volumes", fix="use kill()")
-
-    def status(self, lun: int = 0) -> PairStatus:
-        """Return this array's status of the pair at ``lun``. Raises UserError if the array is not running."""
-        pairs = self.pairs
-        if not 0 <= lun < len(pairs):
-            raise UserError(f"no LUN {lun}: the array has LUNs 0 to {len(pairs) - 1}")
-        return self.thread.call(pairs[lun].status)
-
-    def start_shim(self) -> None:
-        """Start the shim and set ``shim_urls``. Create the pairs first, because that changes the S-VOLs' WWIDs."""
-        array = parse_unit_url(self.url, "").address
-        shim = serve_shim(ShimConfig(Address("127.0.0.1", 0), array, 3.0, _SERIALS[self.name]))
-        self.shim_urls = self.thread.run(shim.__aenter__())
-        self._exit_stack.callback(lambda: self.thread.run(shim.__aexit__(None, None, None)))
-
-    def host(self, lun: int = 0) -> Device:
-        """Log in to ``lun`` through the shim as this site's host, and return a pyscsi device."""
-        if not self.shim_urls:
-            raise UserError(f"site {self.name} has no shim", fix="use device(), or call start_shim() first")
-        name = f"iqn.2026-11.org.pairvol:host-{_SERIALS[self.name]}"
-        return self._exit_stack.enter_context(Device(self.shim_urls[lun], name))
-
-    @property
-    def testbed(self) -> Testbed:
-        """The site's faults and history, which outlive a restart. Use it only in :attr:`thread`."""
-        return self._testbed
-
-    @property
-    def peer(self) -> Peer:
-        """The array's connection to the other site. Use it only in :attr:`thread`."""
-        if not self.is_running:
-            raise UserError(f"site {self.name} has been killed", fix="call restart() first")
-        assert self.array.peer is not None
-        return self.array.peer
-
-    @property
-    def pairs(self) -> list[PairControl]:
-        """The controllers of this site's replicas, in LUN order. Run their coroutines in :attr:`thread`."""
-        return list(self.peer.controls.values())
-
-    @property
-    def link_address(self) -> tuple[str, int]:
-        """The host and port on which this array listens for the replication link."""
-        return self.peer.link.listen_address
-
-
-class _TwoSites(ABC):
-    """The sites ``a`` and ``b`` (each a :class:`Site`), and the :class:`Link` between them.
-
-    Methods that wait raise TimeoutError with the states of both sites after ``timeout`` seconds. ``configure``
-    receives the name and the configuration of each site, and returns the configuration to use.
+    All files are stored in ``directory``. ``size`` replaces the default size of the volume ``data``, and ``access`` the
+    rules that admit everyone. ``configure`` receives the name and the configuration of each site, and returns the
+    configuration to use. Methods that wait raise TimeoutError with the states of both sites after ``timeout`` seconds.
     """
 
     def __init__(
-        self, directory: Path, configure: Callable[[str, ArrayConfig], ArrayConfig] = lambda site, config: config
+        self,
+        directory: Path,
+        *,
+        size: str | None = None,
+        access: Sequence[AccessConfig] = (),
+        configure: Callable[[str, ArrayConfig], ArrayConfig] = lambda site, config: config,
     ) -> None:
+        self._directory = Path(directory).absolute()
+        self._access = access or _OPEN_ACCESS
         self._configure = configure
         self._exit_stack = ExitStack()
         try:
-            if used := [path for site in _SERIALS if (path := directory / f"state-{site}").exists()]:
-                raise UserError(f"{used[0]} already exists", fix="give each pair of sites a new directory")
-            sections = self._prepare(directory)
-            listen = self._exit_stack.enter_context(reserve_port())
-            self.link = self._exit_stack.enter_context(closing(Link(listen, self._wait_for_link_loss)))
-            self.b = self._start_site("b", directory, listen, sections)  # first, because A connects to B
-            self.a = self._start_site("a", directory, listen, sections)
-            self.b.testbed.faults.falsified = self.a.testbed.faults.falsified  # hosts trust a reply on every path
-            self._wait_for_link()
-            self._create_pairs()
+            self._set_up_sites()
+            self._add_volumes(size)
+            for site in self.a, self.b:
+                self._add_hosts(site)
+                site.thread.call(site.testbed.clear_records)
+                site.thread.call(site.array.publish_health)  # the peer has a sample from the middle of the setup
         except BaseException:
             self._exit_stack.close()
             raise
@@ -190,42 +85,62 @@ class _TwoSites(ABC):
         return result
 
     def wait_until_mirrored(self, timeout: float = WAIT_SECONDS) -> None:
-        """Wait until all pairs are in state PAIR at both sites. A quorum pair gets there once a host has won it."""
-        self.wait_until(lambda: self._holds_at_both(_is_mirrored), timeout, what="state PAIR at both sites")
+        """Wait until the link is up, and each pair is in sync or is an armed quorum disk."""
+        self.wait_until(lambda: self._holds_at_both(_is_mirrored), timeout, what="the pairs to be in sync")
+
+    def _set_up_sites(self) -> None:
+        """Run ``pairvol init`` at ``a`` and ``pairvol join`` at ``b``, start both, and wait for the link."""
+        state_a = self._directory / "state-a"
+        state_b = self._directory / "state-b"
+        if used := [path for path in (state_a, state_b) if path.exists()]:
+            raise UserError(f"{used[0]} already exists", fix="give each pair of sites a new directory")
+        options_a, _ = self._reserve_ports("a")
+        options_b, link_address = self._reserve_ports("b")
+        self.link = self._exit_stack.enter_context(closing(Link(link_address, self._wait_for_link_loss)))
+        token = JoinToken.decode(init(state_a, options_a, self._start_witness())["token"])
+        self.a = self._start_site("a", state_a)
+        self.a.thread.run(join(state_b, options_b, token, files={}))
+        self.b = self._start_site("b", state_b)
+        self.b.testbed.faults.falsified = self.a.testbed.faults.falsified  # hosts trust a reply on every path
+        self.link.restore()
+        self.wait_until(lambda: _is_connected(self.a) and _is_connected(self.b), what="the link to come up")
+
+    def _reserve_ports(self, site: str) -> tuple[SiteOptions, Address]:
+        """Return the options of ``init`` or ``join``, and the address of the site's link."""
+        portal = self._exit_stack.enter_context(reserve_port())
+        link = self._exit_stack.enter_context(reserve_port())
+        return SiteOptions(site, portal.host, portal.port, link.port), link
+
+    def _start_site(self, site: str, state_dir: Path) -> Site:
+        source = ConfigSource(state_dir=str(state_dir), override=partial(self._override, site))
+        return self._exit_stack.enter_context(closing(Site(site, source)))
+
+    def _override(self, site: str, config: ArrayConfig) -> ArrayConfig:
+        """Apply all differences from a real site: faults, access without an account, and the proxy in the link."""
+        hosts = [rule for rule in config.access if rule.initiator != ADMIN_INITIATOR_NAME]
+        link = config.remote_copy
+        if link is not None and link.peer == self.link.target:
+            link = replace(link, peer=self.link.address)
+        config = replace(config, allow_faults=True, access=(*hosts, *self._access), remote_copy=link)
+        return self._configure(site, config)
+
+    def _start_witness(self) -> Bundle:
+        """Start the witness, if the sites have one, and return its settings for ``init``."""
+        return Bundle()
 
     @abstractmethod
-    def _prepare(self, directory: Path) -> str:
-        """Start anything that the arrays depend on, and return the configuration sections that both have."""
+    def _add_volumes(self, size: str | None) -> None:
+        """Run ``pairvol volume add`` for each volume, and wait until both sites are ready for hosts."""
 
-    def _create_pairs(self) -> None:
-        for pair in self.a.pairs:
-            self.a.thread.run(pair.request(PairRequest(PairVerb.CREATE, _SERIALS["a"], no_copy=True)))
-        self.wait_until_mirrored()
-
-    def _start_site(self, site: str, directory: Path, listen: Address, sections: str) -> Site:
-        text = _SITE_TEMPLATE.format(
-            site=site,
-            tag=2 if site == "a" else 3,
-            serial=_SERIALS[site],
-            portal=self._exit_stack.enter_context(reserve_port()),
-            listen=listen if site == "b" else "127.0.0.1:0",
-            peer=self.link.address,
-            peer_serial=_SERIALS["b" if site == "a" else "a"],
-        )
-        file = directory / f"site-{site}.toml"
-        file.write_text(text + sections)
-        source = ConfigSource(config_file=str(file), override=partial(self._configure, site))
-        return self._exit_stack.enter_context(closing(Site(site, source)))
+    def _add_hosts(self, site: Site) -> None:  # noqa: B027 - optional
+        """Add the hosts that must exist from the start. :meth:`Site.host` adds the others at their first login."""
 
     def _list_statuses(self) -> list[PairStatus]:
         """Return the status of each pair at each running site."""
-        return [site.status(lun) for site in (self.a, self.b) if site.is_running for lun in range(len(site.pairs))]
+        return self.a.list_statuses() + self.b.list_statuses()
 
     def _holds_at_both(self, condition: Callable[[PairStatus], bool]) -> bool:
         return self.a.is_running and self.b.is_running and all(map(condition, self._list_statuses()))
-
-    def _wait_for_link(self) -> None:
-        self.wait_until(lambda: self._holds_at_both(_is_linked), what="the link to come up")
 
     def _wait_for_link_loss(self) -> None:
         self.wait_until(lambda: not any(map(_is_linked, self._list_statuses())), what="the link to go down")
@@ -236,40 +151,68 @@ class _TwoSites(ABC):
         return f"{sites}; the link is cut" if self.link.is_cut else sites
 
 
-class ArrayPair(_TwoSites):
-    """Two sites, each with a shim, and two active/passive pairs of 16 MiB volumes.
+class ArrayPair(TwoSites):
+    """Two sites with shims, and the active/passive group ``cluster`` of two 16 MiB volumes at fence level data.
 
-    LUN 0 is a quorum disk that is armed (split), so that the first host to send RESERVE wins it. LUN 1 is a data volume
-    in state PAIR, with its P-VOL at ``a``. State and volume files are stored in ``directory``.
+    LUN 0 is the quorum disk ``quorum``. It starts armed, so the first host to send RESERVE through a shim wins it.
+    LUN 1 is the volume ``data``, whose P-VOL starts at ``a`` and moves to the site of each winner.
     """
 
-    def cut_link(self) -> None:
-        """Cut the replication link, and wait until the arrays have suspended their pairs."""
-        self.link.cut()
+    @property
+    def shim_urls(self) -> tuple[str, str]:
+        """The ``iscsi://`` URL of the quorum disk through the shim at site ``a``, and through that at site ``b``."""
+        return self.a.shim_urls[0], self.b.shim_urls[0]
+
+    @property
+    def owner(self) -> str | None:
+        """The initiator name of the host that owns the quorum disk, or None. Raises UserError if no site runs."""
+        return self.find_owner()[0]
+
+    @property
+    def owner_site(self) -> Site | None:
+        """The site at which the :attr:`owner` has won, or None."""
+        return self.find_owner()[1]
+
+    def find_owner(self) -> tuple[str, Site] | tuple[None, None]:
+        """Return :attr:`owner` and :attr:`owner_site` as of one instant."""
+        statuses = [site.status() for site in (self.a, self.b) if site.is_running]
+        if not statuses:
+            raise UserError("both sites have been killed", fix="call restart() first")
+        latest = max(statuses, key=lambda status: status.epoch)  # one array may not know of the last change yet
+        if latest.owner is None:
+            return None, None
+        return latest.owner.initiator_name, self.a if latest.owner_serial == self.a.array.config.serial else self.b
+
+    def wait_until_armed(self, timeout: float = WAIT_SECONDS) -> None:
+        """Wait until the next RESERVE wins the quorum disk, as after a reset without a renewal by the owner."""
+
+        def is_armed() -> bool:
+            return self._holds_at_both(_is_mirrored) and self.a.status().is_armed and self.b.status().is_armed
+
+        self.wait_until(is_armed, timeout, what="the quorum disk to be armed")
+
+    def _add_volumes(self, size: str | None) -> None:
+        for request in (
+            VolumeAddRequest("quorum", "16MiB", Mode.REPLICATED, group="cluster", quorum=True),
+            VolumeAddRequest("data", size or "16MiB", Mode.REPLICATED, group="cluster"),
+        ):
+            self.a.submit(VOLUME_ADD, request).result()
+        self.wait_until_armed()
+
+    def _add_hosts(self, site: Site) -> None:
+        site.add_host()
+        site.start_shared_shim()
+
+    def _wait_for_link_loss(self) -> None:
+        super()._wait_for_link_loss()
         self.wait_until(lambda: all(map(_is_suspended, self._list_statuses())), what="the pairs to be suspended")
 
-    def restore_link(self) -> None:
-        """Restore the replication link and wait until the arrays have reconnected. Does not wait for a resync."""
-        self.link.restore()
-        self._wait_for_link()
 
-    def _prepare(self, directory: Path) -> str:
-        volumes = (("quorum", "true"), ("data", "false"))
-        return "".join(_PAIR_TEMPLATE.format(name=n, size="16MiB", quorum=q, stretched="false") for n, q in volumes)
-
-    def _create_pairs(self) -> None:
-        super()._create_pairs()
-        quorum, _ = self.a.pairs
-        self.a.thread.run(quorum.request(PairRequest(PairVerb.SPLIT, _SERIALS["a"])))  # arm it for a RESERVE
-        for site in (self.a, self.b):
-            site.start_shim()
-
-
-class StretchedPair(_TwoSites):
+class StretchedPair(TwoSites):
     """Two sites that serve one 64 MiB volume active/active at LUN 0, and their ``witness`` (a :class:`Witness`).
 
     The pair starts in state PAIR and protected: if either site is lost, the other takes over. The P-VOL is at ``a``,
-    and moves to ``b`` if ``b`` takes over. The P-VOL's site wins a link cut. All files are stored in ``directory``.
+    and moves to ``b`` if ``b`` takes over. The P-VOL's site wins a link cut.
     """
 
     @property
@@ -298,28 +241,34 @@ class StretchedPair(_TwoSites):
         )
         return list(serving) if is_decided else []
 
-    def _prepare(self, directory: Path) -> str:
-        self.witness = self._exit_stack.enter_context(closing(Witness(directory / "witness")))
-        pair = _PAIR_TEMPLATE.format(name="data", size="64MiB", quorum="false", stretched="true")
-        return f'{pair}[witness]\nendpoints = ["{self.witness.url}"]\n'
+    def _start_witness(self) -> Bundle:
+        self.witness = self._exit_stack.enter_context(closing(Witness(self._directory / "witness")))
+        settings = Bundle()
+        settings.add_witness({"endpoints": [self.witness.url]})
+        return settings
 
-    def _create_pairs(self) -> None:
-        self.wait_until(self._advance_enrolment, what="both arrays to enrol at the witness")
-        super()._create_pairs()
+    def _add_volumes(self, size: str | None) -> None:
+        adding = self.a.submit(VOLUME_ADD, VolumeAddRequest("data", size or "64MiB", Mode.STRETCHED))
+        self.wait_until(lambda: adding.done() or self._advance_enrolment(), what="both arrays to enrol at the witness")
+        adding.result()
         self.wait_until_protected()
 
     def _advance_enrolment(self) -> bool:
-        """Make both arrays poll the witness now, and return True if both can use it.
+        """Make both arrays poll the witness now, and return True if both could already use it.
 
         Enrolment takes several polls and heartbeats, which would add up to seconds at their normal intervals.
         """
-        sites = self.a, self.b
-        for site in sites:
+        is_shared = self.a.peer.is_witness_shared and self.b.peer.is_witness_shared
+        for site in self.a, self.b:
             site.thread.call(site.peer.poll_witness_now)
-        return all(site.peer.is_witness_shared for site in sites)
+        return is_shared
 
     def describe(self) -> str:
         return super().describe() + ("" if self.witness.is_running else "; the witness is stopped")
+
+
+def _is_connected(site: Site) -> bool:
+    return site.array.peer is not None and site.array.peer.rpc is not None
 
 
 def _is_linked(status: PairStatus) -> bool:
@@ -327,7 +276,7 @@ def _is_linked(status: PairStatus) -> bool:
 
 
 def _is_mirrored(status: PairStatus) -> bool:
-    return _is_linked(status) and status.state is PairState.PAIR
+    return _is_linked(status) and status.is_settled
 
 
 def _is_suspended(status: PairStatus) -> bool:
@@ -341,7 +290,7 @@ def _is_protected(status: PairStatus) -> bool:
 def _describe_site(site: Site) -> str:
     if not site.is_running:
         return "killed"
-    return " and ".join(_describe_pair(site.status(lun)) for lun in range(len(site.pairs)))
+    return " and ".join(map(_describe_pair, site.list_statuses())) or "no pairs"
 
 
 def _describe_pair(status: PairStatus) -> str:

@@ -24,7 +24,8 @@ from target.checks.results import SessionRecord, Violation
 from target.embedded.array import IscsiArray, Port, Snapshot, VolumeData
 from target.embedded.faults import InjectedFault, UnusedFaultWarning
 from target.embedded.network import Link, Witness, running_witness
-from target.embedded.sites import ArrayPair, Site, StretchedPair
+from target.embedded.site import Site
+from target.embedded.sites import ArrayPair, StretchedPair
 from target.faults.history import RequestRecord
 from target.testing.start import start_array
 

@@ -11,6 +11,7 @@ import pytest
 
 from pairvol.testing import (
     ArrayFactory,
+    ArrayPair,
     CommandTimeout,
     Device,
     IscsiArray,
@@ -29,6 +30,7 @@ from pairvol.testing import (
 )
 
 TEST_UNIT_READY = "00 00 00 00 00 00"
+RESERVE = "16 00 00 00 00 00"
 SYNCHRONIZE_CACHE = "35 00 00000000 00 0000 00"
 BLOCK = b"x" * 512
 ZEROS = bytes(512)
@@ -326,3 +328,28 @@ def test_fault_affects_the_paths_to_one_site(stretched_pair: StretchedPair) -> N
     stretched_pair.b.fail(on="write")
     assert write(stretched_pair.a.device()).is_good  # also replicated to b
     assert write(stretched_pair.b.device()).sense == "3/0C/00"
+
+
+# The quorum disk. Connect your own hosts to ``array_pair.shim_urls``, one at each site.
+
+
+def test_race_for_the_quorum_disk_has_one_winner(array_pair: ArrayPair) -> None:
+    hosts = [array_pair.a.host(), array_pair.b.host()]
+    commands = {host.initiator_name: host.submit(RESERVE) for host in hosts}  # both are in flight at once
+    winners = [name for name, command in commands.items() if command.result().is_good]
+    assert winners == [array_pair.owner]
+
+
+def test_challenger_wins_the_quorum_disk_from_a_frozen_owner(array_pair: ArrayPair) -> None:
+    owner = array_pair.a.host()
+    challenger = array_pair.b.host()
+    assert owner.send(RESERVE).is_good
+    assert challenger.send(RESERVE).status == ScsiStatus.RESERVATION_CONFLICT
+
+    challenger.reset()  # a live owner would now defend the disk by repeating RESERVE within 4 s
+    array_pair.wait_until_armed()
+    assert challenger.send(RESERVE).is_good
+    assert array_pair.owner == challenger.initiator_name
+
+    assert write(array_pair.b.host(lun=1)).is_good  # the data volume has followed the winner
+    assert not write(owner).is_good

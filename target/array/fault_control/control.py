@@ -109,6 +109,12 @@ class Testbed:
             raise UserError("the array does not check its initiators", fix="omit record=False")
         return self.checks
 
+    def clear_records(self) -> None:
+        """Discard the recorded requests and sessions, so that a test does not see those of its fixture's setup."""
+        if self.checks is not None:
+            self.history.records.clear()
+            self.checks.sessions.clear()
+
     # The FaultEnvironment protocol documents the following methods.
 
     @property

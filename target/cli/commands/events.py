@@ -8,9 +8,10 @@ from dataclasses import replace
 from datetime import datetime
 
 from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import call_array
 from storage_model.errors import UserError
 from storage_model.management.events import EVENTS, EventsRequest, EventsResult
-from target.cli.client import array_command, call_array, print_result
+from target.cli.client import array_command, print_result
 from target.cli.connection import SiteRule
 
 _FOLLOW_SECONDS = 1.0

@@ -10,6 +10,7 @@ import sys
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from storage_model.errors import UserError
@@ -27,7 +28,7 @@ from target.runtime.signals import handle_signals
 _EPILOG = """\
 OPTION is any option of pairvol serve. The defaults are --volume 64MiB --portal 127.0.0.1:0 --log-level error.
 With --two-sites, --volume is only a size, --portal is given once per site, and --access, --discovery and --login apply
-to both sites.
+to both sites. With --quorum, LUN 0 is the quorum disk, LUN 1 is the volume, and all URLs lead through shims.
 
 example:
   pairvol run --volume 64M -- sh -c 'curl -d fail,on=read,lba=100 "$PAIRVOL_CONTROL/faults" && make test'
@@ -39,6 +40,7 @@ environment of COMMAND:
   ISCSI_TARGET     the target name
   PAIRVOL_ARRAY    the array for pairvol commands, such as pairvol fault
   PAIRVOL_CONTROL  the URL of the HTTP control interface; a GET request lists its resources
+  With --two-sites, ISCSI_URL_A, PAIRVOL_ARRAY_B and so on have the values for one site.
 
 exit status:
   that of COMMAND, or 128 plus the number of the signal that ended it
@@ -59,6 +61,9 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--two-sites", action="store_true", help="serve one active/active volume from two arrays with a witness"
     )
+    parser.add_argument(
+        "--quorum", action="store_true", help="with --two-sites: serve a quorum disk and an active/passive volume"
+    )
     add_array_arguments(parser)
     parser.add_argument("--strict", action="store_true", help="print the initiators' violations; fail for a MUST rule")
     parser.add_argument(
@@ -78,6 +83,8 @@ def _mark_command(arguments: list[str]) -> list[str]:
 
 def _run(options: argparse.Namespace) -> int:
     """Run the command while an array serves, and return its exit status. Raises UserError if the array cannot start."""
+    if options.quorum and not options.two_sites:
+        raise UserError("--quorum needs two sites, between which the disk decides", fix="add --two-sites")
     options.fault_control = options.fault_control or _ANY_PORT
     if not (options.config or options.two_sites):
         options.portal, options.volume = options.portal or [_ANY_PORT], options.volume or ["64MiB"]
@@ -103,8 +110,8 @@ async def _serve_command(options: argparse.Namespace, command: Sequence[str]) ->
     handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
     # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
     with handle_signals(handlers, can_force_exit=lambda: not child.is_running):
-        async with _running_arrays(options) as (testbeds, url):
-            status = await child.run(command, {**os.environ, **_describe(testbeds, url), **_bypass_proxy(url)})
+        async with _running_arrays(options) as (testbeds, variables, url):
+            status = await child.run(command, {**os.environ, **variables, "PAIRVOL_CONTROL": url, **_bypass_proxy(url)})
     for testbed in testbeds:
         for fault in testbed.faults.list_unfired():
             print(f"pairvol: warning: {fault.explain_no_hits()}", file=sys.stderr)
@@ -113,19 +120,23 @@ async def _serve_command(options: argparse.Namespace, command: Sequence[str]) ->
 
 
 @asynccontextmanager
-async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[list[Testbed], str]]:
-    """Yield the testbed of each array of the run, and the URL of their control interface. Raises UserError."""
+async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[list[Testbed], dict[str, str], str]]:
+    """Yield the testbed of each array, their environment variables, and the control URL. Raises UserError."""
     if options.two_sites:
         from target.cli.two_sites import running_sites  # imported lazily: one array starts faster without replication
 
         async with running_sites(options) as (pair, url):
-            yield [pair.a.testbed, pair.b.testbed], url
+            variables = _describe(pair.a.public_urls + pair.b.public_urls, pair.a.state_dir)
+            for site in pair.a, pair.b:
+                for name, value in _describe(site.public_urls, site.state_dir).items():
+                    variables[f"{name}_{site.name.upper()}"] = value
+            yield [pair.a.testbed, pair.b.testbed], variables, url
     else:
         source = ConfigSource.from_options(options)
         testbed = Testbed(records=True)
         control = parse_fault_control(options, allows_faults=True)
-        async with serving(source, source.build(), testbed, control) as (_, url):
-            yield [testbed], url
+        async with serving(source, source.build(), testbed, control) as (running, url):
+            yield [testbed], _describe(running.array.urls, running.array.storage.state_dir), url
 
 
 def _parse_tolerated(options: argparse.Namespace) -> list[Rule]:
@@ -149,16 +160,14 @@ def _report_violations(testbeds: Sequence[Testbed], tolerated: Collection[Rule],
     return status or _VIOLATED
 
 
-def _describe(testbeds: Sequence[Testbed], control_url: str) -> dict[str, str]:
+def _describe(urls: Sequence[str], state_dir: Path | None) -> dict[str, str]:
     """Return the environment variables with which the command finds the array."""
-    urls = [url for testbed in testbeds for url in testbed.array.urls]
     return {
         "ISCSI_URL": urls[0],
         "ISCSI_URLS": " ".join(urls),
         "ISCSI_PORTAL": urls[0].split("/")[2],
-        "ISCSI_TARGET": testbeds[0].array.config.iqn,
-        "PAIRVOL_ARRAY": urls[0].rpartition("/")[0],
-        "PAIRVOL_CONTROL": control_url,
+        "ISCSI_TARGET": urls[0].split("/")[3],
+        "PAIRVOL_ARRAY": str(state_dir or urls[0].rpartition("/")[0]),
     }
 
 

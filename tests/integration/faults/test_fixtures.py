@@ -17,7 +17,7 @@ from initiator_shim.device import ReservationConflict
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pyscsi_commands import Reserve6
-from pairvol.testing import ArrayPair, IscsiArray, running_witness, start_array
+from pairvol.testing import IscsiArray, running_witness, start_array
 from storage_model.errors import UserError
 
 READ_10 = bytes.fromhex("28000000000000000100")
@@ -108,22 +108,6 @@ def test_volume_from_a_command_is_served_and_subject_to_power_cuts(tmp_path: Pat
         SCSI(array.device(lun=1), 512).write10(0, 1, b"x" * 512)
         array.power_cut()
         assert array.volume(1).read() == bytes(512)
-
-
-def test_array_pair_arbitrates_reserve_and_replicates_writes(tmp_path: Path) -> None:
-    """Only one host wins the quorum disk, and the data volume stays writable during a link loss."""
-    with closing(ArrayPair(tmp_path)) as pair:
-        pair.a.host().execute(Reserve6())
-        with pytest.raises(ReservationConflict):
-            pair.b.host().execute(Reserve6())
-        disk = SCSI(pair.a.device(lun=1), 512)
-        disk.write10(0, 1, b"1" * 512)
-        pair.cut_link()
-        with pytest.raises(Exception, match="ASYMMETRIC ACCESS STATE CHANGED"):  # the peer's ports are unavailable
-            disk.write10(1, 1, b"2" * 512)
-        disk.write10(1, 1, b"2" * 512)
-        pair.restore_link()
-    assert (tmp_path / "state-b" / "data.img").read_bytes()[:1] == b"1"
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """``pairvol run``, and the options with which ``pairvol serve`` enables the HTTP control interface."""
 
+import json
 import shlex
 import signal
 import socket
@@ -109,6 +110,8 @@ def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.Monkey
         (["--check", "--", "true"], 2, "use pairvol config check"),
         (["--two-sites", "--state-dir", "x", "--", "true"], 2, "--state-dir cannot be combined with --two-sites"),
         (["--two-sites", "--volume", "1G,full", "--", "true"], 2, "give only its size"),
+        (["--quorum", "--", "true"], 2, "add --two-sites"),
+        (["--two-sites", "--quorum", "--access=read-only", "--", "true"], 2, "--access cannot be combined"),
         (["--two-sites", "--portal", "127.0.0.1:0", "--", "true"], 2, "give it twice"),
         (["--", "/no/such/program"], 127, "cannot execute /no/such/program"),
         (["--", "make test"], 127, "use -- sh -c 'make test'"),
@@ -204,6 +207,28 @@ def test_two_sites_fail_over_and_recover() -> None:
 
 
 @pytest.mark.slow
-def test_management_commands_work_at_two_sites() -> None:
-    done = run("run", "--two-sites", "--", sys.executable, "-m", "target", "volume", "list", command=())
-    assert done.returncode == 0 and "data" in done.stdout
+def test_management_command_reaches_the_chosen_site() -> None:
+    script = '"$0" -m target -a "$PAIRVOL_ARRAY_B" volume add logs 1M --local'
+    done = run("run", "--two-sites", "--", "sh", "-ec", script, sys.executable, command=())
+    assert done.returncode == 0 and "org.pairvol:b-" in done.stdout
+
+
+@pytest.mark.slow
+def test_access_rule_applies_to_both_sites() -> None:
+    with running("--two-sites", "--access=lun=0,read-only") as (_, *urls):
+        for url in urls:
+            with Device(url) as disk:
+                assert read(disk).is_good and write(disk).sense == "7/27/00"
+
+
+@pytest.mark.slow
+def test_quorum_disk_has_one_owner_at_the_urls_of_the_environment() -> None:
+    reserve = "16 00 00 00 00 00"
+    with running("--two-sites", "--quorum") as (control, quorum_a, _, quorum_b, _):
+        assert request(control, "GET /wait/armed") == (204, "")
+        assert json.loads(request(control, "GET /owner")[1]) == {"owner": None, "site": None}
+        with Device(quorum_a, retry_unit_attention=True) as a, connect(quorum_b) as b:
+            assert b.send(reserve).is_good
+            assert not a.send(reserve).is_good
+            assert json.loads(request(control, "GET /owner")[1]) == {"owner": b.initiator_name, "site": "b"}
+            assert request(control, "GET /wait/armed?timeout=0")[0] == 504

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from initiator_shim.management_client import call_array
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from target.cli.client import call_array
 from target.cli.main import main
 from target.harness.processes import Completed
 from target.harness.waiting import wait_until

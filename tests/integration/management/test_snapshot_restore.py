@@ -6,6 +6,7 @@ import shutil
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -14,7 +15,9 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.formats import to_json_value
 from storage_model.health.report import Level
+from storage_model.management.catalog import Mode
 from storage_model.management.plan import LossKind
+from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
@@ -24,7 +27,8 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.embedded.sites import ArrayPair, Site, StretchedPair
+from target.embedded.site import Site
+from target.embedded.sites import ArrayPair, StretchedPair
 from target.harness.waiting import wait_until
 from target.management.restore import _find_peer_effects
 from target.management.snapshots import list_abort_losses
@@ -46,6 +50,24 @@ class Pause:
     def __init__(self) -> None:
         self.is_held, self.reached = True, threading.Event()
         self.error: Exception | None = None
+
+
+class SeparateVolumes(ArrayPair):
+    """Two sites whose data volume is not in the group of the quorum disk, so that it can be split and swapped alone."""
+
+    def _add_volumes(self, size: str | None) -> None:
+        for name in "quorum", "data":
+            self.a.submit(VOLUME_ADD, VolumeAddRequest(name, "16M", Mode.REPLICATED, quorum=name == "quorum")).result()
+        self.wait_until_armed()
+
+    def _add_hosts(self, site: Site) -> None:
+        """Add none, because the tests log in directly."""
+
+
+@pytest.fixture
+def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
+    with closing(SeparateVolumes(tmp_path)) as pair:
+        yield pair
 
 
 @pytest.fixture
@@ -201,9 +223,9 @@ def test_split_pair_is_restored_at_its_p_vol_and_resyncs_when_the_link_returns(
     request(a, PairVerb.SPLIT)
     with pytest.raises(UserError, match="is suspended, and this site has its secondary; first resync it"):
         restore(b)
-    array_pair.cut_link()
+    array_pair.link.cut()
     restore(a)
-    array_pair.restore_link()
+    array_pair.link.restore()
     array_pair.wait_until(lambda: b.status(1).state is PairState.PAIR, what="the resync")
     assert read_file(tmp_path, "b") == b"aa"
 
@@ -318,7 +340,7 @@ def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause
 def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: ArrayPair) -> None:
     a = array_pair.a
     pairs = RestoredPairs(a.pairs, [])
-    pairs._is_whole_group = False  # these two pairs are in no group
+    pairs._is_whole_group = False  # these two pairs are in different groups
     assert [a.status(lun).state for lun in (0, 1)] == [PairState.PSUS, PairState.PAIR]
     a.thread.run(pairs.suspend(asyncio.sleep, time.monotonic))
     a.thread.run(pairs.resync(pairs.to_resync, asyncio.sleep))

@@ -18,7 +18,6 @@ from types import FrameType
 import pytest
 
 from initiator_shim.config import parse_unit_url
-from storage_model.options.address import Address
 from storage_model.process.loop_thread import LoopThread
 from storage_model.standards.iscsi_pdu import DataInPdu, NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_stream import encode_pdu
@@ -26,7 +25,6 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.array.fault_control import control
 from target.embedded import array, sites
 from target.runtime import loop_handoff
-from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import read_cdb, write_cdb
 from tests.support.raw_initiator import RawInitiator
 
@@ -51,13 +49,8 @@ class ProfiledPair(sites.StretchedPair):
     """A stretched pair with TLS. ``calls`` lists the Python functions that the event loops of both arrays call."""
 
     def __init__(self, directory: Path) -> None:
-        self._authority = Authority(directory)
         self.calls: list[str] = []
         super().__init__(directory)
-
-    def _start_site(self, site: str, directory: Path, listen: Address, sections: str) -> sites.Site:
-        tls = self._authority.issue(site, sites._SERIALS[site]).toml()
-        return super()._start_site(site, directory, listen, tls + sections)
 
     def start_counting(self) -> None:
         def count(frame: FrameType, event: str, _: object) -> None:

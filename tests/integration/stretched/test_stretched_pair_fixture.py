@@ -19,6 +19,7 @@ from initiator_shim.device import Device, ReservationConflict
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pyscsi_commands import Reserve6
 from storage_model.errors import UserError
+from storage_model.health.facts import SiteFacts
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, StatusFlag
@@ -57,13 +58,22 @@ def test_new_pair_is_protected_and_serves_one_volume_on_both_paths(pair: Stretch
     assert a.read10(0, 2).datain == b.read10(0, 2).datain == block(0) + block(1)
 
 
+def test_host_from_host_add_logs_in_without_a_shim(pair: StretchedPair) -> None:
+    host = pair.b.host()
+    assert host.url == pair.b.url and host.send(READ_10, read=512).is_good
+    with pytest.raises(SessionError, match="authentication failure"):
+        pair.a.device(host=host.initiator_name)
+
+
 def test_start_waits_for_no_periodic_timer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The start is fast for this reason. A measured time would depend on the load of the machine."""
     monkeypatch.setattr("target.replication.witness.registers.WITNESS_POLL_INTERVAL_SECONDS", 3600)
     monkeypatch.setattr("target.replication.failover.monitor.HEARTBEAT_INTERVAL_SECONDS", 3600)
     monkeypatch.setattr("target.replication.failover.arbiter_selection.ARBITER_POLL_SECONDS", 3600)
+    monkeypatch.setattr("target.array.health.SAMPLE_SECONDS", 3600)
     with closing(StretchedPair(tmp_path)) as pair:
         assert pair.b.status().protection is Protection.PROTECTED
+        pair.wait_until(lambda: (facts := pair.a.peer.received_facts) and SiteFacts.decode(facts).volumes)
 
 
 @at_each_site
@@ -241,7 +251,6 @@ def test_misuse_is_rejected_with_the_fix(pair: StretchedPair, tmp_path: Path) ->
     pair.b.kill()
     for call, message in (
         (pair.a.power_cut, r"use kill\(\)"),
-        (pair.a.host, r"use device\(\)"),
         (pair.b.status, r"call restart\(\)"),
         (lambda: pair.a.status(1), "no LUN 1"),
         (lambda: pair.link.delay(-1), "give 0 to 60 seconds"),

@@ -1,0 +1,181 @@
+"""One of two sites in the test process: its array, and its hosts with their shims. [IO]"""
+
+import secrets
+from concurrent.futures import Future
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import NamedTuple, NoReturn
+
+from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig
+from initiator_shim.device import Device
+from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.management_client import call_array
+from initiator_shim.service import serve_shim
+from storage_model.errors import UserError
+from storage_model.management.command import CommandSpec, RequestT, ResultT
+from storage_model.management.hosts import HOST_ADD, HostAddRequest
+from storage_model.options.address import Address, split_address
+from storage_model.options.token import ShimToken
+from storage_model.process.locations import ADMIN_SOCKET
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.protocol.pair_status import PairStatus
+from target.array.fault_control.control import Testbed
+from target.array.peer import Peer
+from target.assembly.config_source import ConfigSource
+from target.embedded.array import IscsiArray, expand_host_name
+from target.replication.control.control import PairControl
+
+_REQUEST_TIMEOUT_SECONDS = 30.0
+_ANY_PORT = Address("127.0.0.1", 0)
+
+
+class _Login(NamedTuple):
+    """The URL without a LUN at which a host logs in, and its CHAP user and secret."""
+
+    target_url: str
+    chap: tuple[str, str]
+
+
+class Site(IscsiArray):
+    """The array at site ``name``, ``"a"`` or ``"b"``. It can be killed and restarted.
+
+    ``urls`` and :meth:`device` address the array directly. In an :class:`ArrayPair`, ``shim_urls`` address the same
+    LUNs through a shim. These admit any initiator without an account, whereas :meth:`host` logs in as a real host does.
+    """
+
+    def __init__(self, name: str, source: ConfigSource) -> None:
+        self.name = name
+        self.is_running = False
+        self.shim_urls: tuple[str, ...] = ()
+        self._logins: dict[str, _Login] = {}  # by initiator name
+        super().__init__(source)
+
+    async def _start(self) -> None:
+        await super()._start()
+        self.is_running = True
+
+    async def _stop(self) -> None:
+        if self.is_running:
+            self.is_running = False
+            await super()._stop()
+
+    async def _crash(self) -> None:
+        await self.array.crash()
+        await self._stop()
+
+    def __repr__(self) -> str:
+        return f"<site {self.name}>"
+
+    @property
+    def public_urls(self) -> tuple[str, ...]:
+        """The URL of each volume for an initiator under test: through the shim if the site has one."""
+        return self.shim_urls or self.urls
+
+    def kill(self) -> None:
+        """Crash the array, as SIGKILL would. Does nothing if it is not running.
+
+        Hosts and the peer only see their connections close. Writes in the page cache survive.
+        """
+        if self.is_running:
+            self.thread.run(self._crash())
+
+    def restart(self) -> None:
+        """Kill the array if it is running, and start it from its files with the same URLs. Does not await the peer."""
+        self.kill()
+        self.thread.run(self._start())
+
+    def power_cut(self, seed: int | None = None) -> NoReturn:
+        """Raise UserError, because the loss of unflushed writes cannot be simulated for a replicated volume."""
+        raise UserError(f"site {self.name}: power_cut() is not available for replicated volumes", fix="use kill()")
+
+    def status(self, lun: int = 0) -> PairStatus:
+        """Return this array's status of the pair at ``lun``. Raises UserError if the array is not running."""
+        self._check_running()
+        pair = self.thread.call(partial(self._testbed.find_unit, lun)).pair
+        if pair is None:
+            raise UserError(f"LUN {lun} is not replicated", fix="give the LUN of a replicated volume")
+        return self.thread.call(pair.status)
+
+    def list_statuses(self) -> list[PairStatus]:
+        """Return this array's status of each pair, or an empty list if the array is not running."""
+        return self.thread.call(lambda: [pair.status() for pair in self.pairs] if self.is_running else [])
+
+    def host(self, lun: int = 0, name: str | None = None) -> Device:
+        """Log in as a host from ``pairvol host add``: with CHAP, and through its own shim if there is a quorum disk.
+
+        Each call opens a new session. The device retries after a unit attention, as an operating system does. ``name``
+        is ``node-a`` or ``node-b`` by default, and another one adds a host. Raises UserError or SessionError.
+        """
+        initiator_name = self.add_host(name)
+        login = self._logins[initiator_name]
+        device = Device(
+            f"{login.target_url}/{lun}",
+            initiator_name,
+            chap=login.chap,
+            clear_unit_attention=self._clear_unit_attentions,
+            retry_unit_attention=True,
+        )
+        return self._exit_stack.enter_context(device)
+
+    def add_host(self, name: str | None = None) -> str:
+        """Give a new host at this site all volumes and start its shim. Return its initiator name. Raises UserError."""
+        initiator_name = expand_host_name(name or f"node-{self.name}")
+        if initiator_name in self._logins:
+            return initiator_name
+        config = self.array.config
+        if any(rule.initiator == initiator_name and rule.near is False for rule in config.access):
+            raise UserError(f"host {initiator_name} is at site {config.peer_site_name}", fix="choose another name")
+        volumes = tuple(volume.name for volume in config.volumes)
+        added = self.submit(HOST_ADD, HostAddRequest(initiator_name, volumes, near=self.name, chap=True)).result()
+        assert added.chap is not None
+        url = self.url
+        if added.shim is not None:
+            url, *_ = self._start_shim(ShimConfig.from_token(ShimToken.decode(added.shim.token), _ANY_PORT))
+        self._logins[initiator_name] = _Login(url.rpartition("/")[0], (added.chap.user, added.chap.secret))
+        return initiator_name
+
+    def start_shared_shim(self) -> None:
+        """Start the shim of ``shim_urls``. It has no token, because that would admit only one initiator name."""
+        config = ShimConfig(_ANY_PORT, split_address(self.address), DEFAULT_DEADLINE_SECONDS, f"site-{self.name}")
+        self.shim_urls = self._start_shim(config)
+
+    def _start_shim(self, config: ShimConfig) -> tuple[str, ...]:
+        """Run a shim until the site is closed, and return its URLs."""
+        shim = AsyncExitStack()
+        self._exit_stack.callback(lambda: self.thread.run(shim.aclose()))
+        return self.thread.run(shim.enter_async_context(serve_shim(config)))
+
+    def submit(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> Future[ResultT]:
+        """Start a management command on the admin socket, without the process that :meth:`pairvol` needs."""
+        self._check_running()
+        return self.thread.submit(self._call(command, request))
+
+    async def _call(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+        path = f"{self.state_dir}/{ADMIN_SOCKET}"
+        isid = b"\x80" + secrets.token_bytes(5)
+        session = await IscsiSession.connect(path, 0, self.iqn, ADMIN_INITIATOR_NAME, isid, _REQUEST_TIMEOUT_SECONDS)
+        try:
+            return await call_array(session, command, request, _REQUEST_TIMEOUT_SECONDS)
+        finally:
+            await session.logout()
+
+    def _check_running(self) -> None:
+        if not self.is_running:
+            raise UserError(f"site {self.name} has been killed", fix="call restart() first")
+
+    @property
+    def testbed(self) -> Testbed:
+        """The site's faults and history, which outlive a restart. Use it only in :attr:`thread`."""
+        return self._testbed
+
+    @property
+    def peer(self) -> Peer:
+        """The array's connection to the other site. Use it only in :attr:`thread`."""
+        self._check_running()
+        assert self.array.peer is not None
+        return self.array.peer
+
+    @property
+    def pairs(self) -> list[PairControl]:
+        """The controllers of this site's replicas, in LUN order. Run their coroutines in :attr:`thread`."""
+        return sorted(self.peer.controls.values(), key=lambda pair: pair.replica.identity.ldev)

@@ -1,0 +1,126 @@
+"""The ``array_pair`` fixture, as the author of a cluster's test suite would use it: only through the public names."""
+
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from pairvol.testing import ArrayPair, Device, ScsiStatus, UserError
+
+RESERVE = "16 00 00 00 00 00"
+RELEASE = "17 00 00 00 00 00"
+READ = "28 00 00000000 00 0001 00"
+WRITE = "2a 00 00000000 00 0001 00"
+BLOCK = b"x" * 512
+CONFLICT = ScsiStatus.RESERVATION_CONFLICT
+
+
+def test_race_has_one_winner(array_pair: ArrayPair) -> None:
+    hosts = [array_pair.a.host(), array_pair.b.host(), array_pair.b.host(name="third")]
+    assert array_pair.owner is None
+    commands = [host.submit(RESERVE) for host in hosts]
+    statuses = [command.result().status for command in commands]
+    assert sorted(statuses) == [ScsiStatus.GOOD, CONFLICT, CONFLICT]
+    assert array_pair.owner == hosts[statuses.index(ScsiStatus.GOOD)].initiator_name
+
+
+def test_released_disk_is_won_by_the_other_host(array_pair: ArrayPair) -> None:
+    hosts = [array_pair.a.host(), array_pair.b.host()]
+    for host in hosts * 3:
+        assert host.send(RESERVE).is_good
+        assert array_pair.owner == host.initiator_name
+        assert host.send(RELEASE).is_good
+        assert array_pair.owner is None
+        array_pair.wait_until_armed()  # the resync that the win has started may still run
+
+
+def test_loser_can_write_neither_the_quorum_disk_nor_the_data(array_pair: ArrayPair) -> None:
+    winner = array_pair.b.host()
+    loser = array_pair.a.host()
+    assert winner.send(RESERVE).is_good
+    assert loser.send(RESERVE).status == CONFLICT
+    assert winner.send(WRITE, write=BLOCK).is_good
+    assert array_pair.b.host(lun=1).send(WRITE, write=BLOCK).is_good
+    assert not loser.send(WRITE, write=bytes(512)).is_good
+    assert not array_pair.a.host(lun=1).send(WRITE, write=bytes(512)).is_good
+    array_pair.wait_until_mirrored()
+    assert array_pair.a.volume(0).read() == array_pair.a.volume(1).read() == BLOCK
+
+
+@pytest.mark.slow
+def test_challenger_wins_after_the_owner_dies(array_pair: ArrayPair) -> None:
+    owner = array_pair.a.host()
+    challenger = array_pair.b.host()
+    assert owner.send(RESERVE).is_good
+    assert owner.send(WRITE, write=BLOCK).is_good
+    owner.kill()
+    challenger.reset()
+    array_pair.wait_until(lambda: challenger.send(RESERVE).is_good, timeout=10)
+    assert array_pair.owner_site is array_pair.b
+    assert challenger.send(READ, read=512).data == BLOCK
+
+
+@pytest.mark.slow
+def test_owner_that_renews_keeps_the_disk(array_pair: ArrayPair) -> None:
+    owner = array_pair.a.host()
+    challenger = array_pair.b.host()
+    assert owner.send(RESERVE).is_good
+    challenger.reset()
+    assert owner.send(RESERVE).is_good
+    with pytest.raises(TimeoutError):
+        array_pair.wait_until_armed(timeout=6)
+    assert challenger.send(RESERVE).status == CONFLICT
+    assert array_pair.owner == owner.initiator_name
+
+
+def test_link_cut_gives_no_second_owner(array_pair: ArrayPair) -> None:
+    owner = array_pair.a.host()
+    challenger = array_pair.b.host()
+    assert owner.send(RESERVE).is_good
+    array_pair.link.cut()
+    assert challenger.send(RESERVE).status == CONFLICT
+    assert array_pair.owner == owner.initiator_name
+    array_pair.link.restore()
+    array_pair.wait_until_mirrored()
+    assert owner.send(RESERVE).is_good
+    assert owner.send(WRITE, write=BLOCK).is_good
+
+
+def test_takeover_after_a_site_loss_names_the_new_owner(array_pair: ArrayPair) -> None:
+    assert array_pair.a.host().send(RESERVE).is_good
+    assert array_pair.a.host(lun=1).send(WRITE, write=BLOCK).is_good
+    array_pair.wait_until_mirrored()
+    array_pair.a.kill()
+    survivor = array_pair.b.host()
+    assert survivor.send(RESERVE).status == CONFLICT
+    array_pair.b.pairvol("pair", "takeover", "cluster", "--force", "--owner", survivor.initiator_name)
+    assert survivor.send(RESERVE).is_good
+    assert array_pair.owner == survivor.initiator_name
+    assert array_pair.b.host(lun=1).send(READ, read=512).data == BLOCK
+
+
+def test_any_initiator_competes_at_the_urls_of_the_shims(array_pair: ArrayPair) -> None:
+    url_a, url_b = array_pair.shim_urls
+    with Device(url_b, "iqn.2026-11.org.example:mine") as mine:
+        assert mine.send(RESERVE).is_good
+        with Device(url_a) as other:
+            assert other.send(RESERVE).status == CONFLICT
+        assert array_pair.a.host().send(RESERVE).status == CONFLICT
+        assert array_pair.owner == mine.initiator_name
+
+
+def test_qemu_writes_through_a_shim_without_options(array_pair: ArrayPair, require_tool: Callable[[str], str]) -> None:
+    command = [require_tool("qemu-io"), "-f", "raw", "-c", "write -P 0x78 0 4k", array_pair.a.shim_urls[1]]
+    subprocess.run(command, check=True, timeout=30)
+    assert array_pair.b.volume(1).read() == BLOCK
+
+
+def test_new_sites_are_healthy_and_accept_commands(array_pair: ArrayPair) -> None:
+    assert not array_pair.a.requests and not array_pair.a.sessions
+    assert "HEALTHY" in array_pair.b.pairvol("health").stdout
+    array_pair.b.pairvol("volume", "add", "logs", "1M", "--active-passive")
+    with Device(array_pair.b.urls[2]) as disk:
+        assert disk.send(WRITE, write=BLOCK).is_good
+    assert array_pair.a.volume(2).read() == BLOCK
+    with pytest.raises(UserError, match="is at site a"):
+        array_pair.b.host(name="node-a")
