@@ -1,23 +1,17 @@
 """Two named sites that are set up with ``pairvol init`` and ``pairvol join``, and managed with ``pairvol``."""
 
 import re
-import secrets
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
-from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
-from initiator_shim.pair_client import report_pair_status
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.token import JoinToken
-from storage_model.process.locations import ADMIN_SOCKET
-from storage_model.protocol.management import JsonObject, ManagementRequest
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
-from storage_model.protocol.pair_status import PairStatus
-from target.harness.arrays import Array, Portal
+from storage_model.protocol.management import JsonObject
+from target.harness.arrays import Portal
 from target.harness.processes import Completed, free_port, run_to_end
+from target.harness.site import SiteProcess
 from target.harness.waiting import wait_until
 from target.management.setup import commands
 from target.management.setup.bundle import Bundle
@@ -30,17 +24,16 @@ async def run_module(module: str, *arguments: str, wrapper: Sequence[str] = ()) 
     return await run_to_end([*wrapper, sys.executable, "-m", module, *arguments], TIMEOUT_SECONDS)
 
 
-class ManagedSite(Array):
+class ManagedSite(SiteProcess):
     """The array of the site ``site``, on free loopback ports. ``machine`` names its log and its directory ``state``."""
 
     def __init__(self, directory: Path, site: str, machine: str = "", host: str = "127.0.0.1") -> None:
         self.site = site
-        self.state = directory / (machine or site)
         self.options = commands.SiteOptions(site, host, free_port(), free_port())
         self.settings: JsonObject = {}
         """The result of :meth:`init` or :meth:`join`."""
         self._log_start = 0  # where the log of the latest run begins
-        super().__init__(directory, "--state-dir", str(self.state), name=machine or site)
+        super().__init__(directory, machine or site)
 
     def init(self, *witness: str) -> str:
         """Do the work of ``pairvol init`` in this process, and return the join token."""
@@ -65,31 +58,6 @@ class ManagedSite(Array):
         ports = f"--iscsi-port={self.options.iscsi_port}", f"--link-port={self.options.link_port}"
         own = self.site, f"--address={self.options.host}", *ports, f"--state-dir={self.state}"
         return await run_module("target", verb, *own, *arguments)
-
-    async def cli(self, *arguments: str) -> Completed:
-        """Run the ``pairvol`` program on this site's admin socket."""
-        return await run_module("target", "-a", str(self.state), *arguments)
-
-    async def admin_session(self) -> IscsiSession:
-        """Log in on the admin socket. The session sees every LUN, so it can also act as a host. Raises SessionError."""
-        path, isid = str(self.state / ADMIN_SOCKET), b"\x80" + secrets.token_bytes(5)
-        return await IscsiSession.connect(path, 0, None, ADMIN_INITIATOR_NAME, isid, TIMEOUT_SECONDS)
-
-    async def manage(self, command: str, /, **arguments: Any) -> JsonObject:
-        """Run a management command without starting a process. Raises UserError or SessionError."""
-        session = await self.admin_session()
-        try:
-            return await run_command(session, ManagementRequest(command, arguments), TIMEOUT_SECONDS)
-        finally:
-            session.close()
-
-    async def status(self, lun: int) -> PairStatus:
-        """Return the status of the pair at ``lun``. Raises SessionError."""
-        session = await self.admin_session()
-        try:
-            return await report_pair_status(session, lun, TIMEOUT_SECONDS)
-        finally:
-            session.close()
 
     async def until_linked(self) -> None:
         """Wait until the replication link is up. Raises WaitTimeout."""
