@@ -1,7 +1,7 @@
 # Shell functions that set up the project's virtual environment. The scripts in scripts/ source this file (bash):
 #
 #   . "$(dirname "${BASH_SOURCE[0]}")/lib/environment.sh"
-#   pairvol_venv demo                   # extras of pyproject.toml, separated by commas; may be empty
+#   pairvol_venv test                   # extras of pyproject.toml, separated by commas; may be empty
 #   "$PAIRVOL_PYTHON" -m target --help  # the environment's interpreter; its bin/ is also first on PATH
 #
 # Sets PAIRVOL_ROOT, PAIRVOL_CACHE and, after pairvol_venv, PAIRVOL_PYTHON. Reads:

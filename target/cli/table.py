@@ -5,6 +5,7 @@ from importlib import import_module
 from target.cli.command import Command
 
 _MODULES = {
+    "demo": "demo",
     "serve": "serve",
     "shim": "shim",
     "run": "run",

@@ -8,6 +8,7 @@ from typing import Any
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import report_pair_status
+from storage_model.health.report import Health
 from storage_model.process.locations import ADMIN_SOCKET
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
@@ -43,6 +44,10 @@ class SiteProcess(Array):
             return await run_command(session, ManagementRequest(command, arguments), _COMMAND_TIMEOUT_SECONDS)
         finally:
             session.close()
+
+    async def fetch_health(self) -> Health:
+        """Return the report of ``pairvol health``. Raises SessionError."""
+        return Health.from_json(await self.manage("health"))
 
     async def status(self, lun: int) -> PairStatus:
         """Return the status of the pair at ``lun``. Raises SessionError."""

@@ -18,11 +18,7 @@ from graphlib import CycleError, TopologicalSorter
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = ("target/testing/", "target/embedded/")
-DEMO_AND_ITS_TESTS = (
-    "scripts/failover_drill/",
-    "tests/unit/scripts/failover_drill/",
-    "tests/integration/tools/test_demo.py",
-)
+INITIATOR_USERS = (*FIXTURES, "target/cli/", "target/demo/", "target/harness/")
 MAX_FUNCTION_LINES, LONG_FILE_LINES = 70, 1000
 
 # An allowlist. A module that is not listed does I/O, reads a clock, generates random numbers, keeps hidden state,
@@ -211,7 +207,7 @@ def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
         "initiator_shim": {"target", "tests", "scripts"},
     }
     for imported in source.imports:
-        if source.path.startswith((*FIXTURES, "target/cli/", "target/harness/")) and imported.top == "initiator_shim":
+        if source.path.startswith(INITIATOR_USERS) and imported.top == "initiator_shim":
             continue
         if imported.top in forbidden.get(source.package, ()):
             yield source.violation(
@@ -221,16 +217,13 @@ def packages_are_separate(source: SourceFile) -> Iterator[Violation]:
             )
 
 
-def no_imports_of_tests_or_demo(source: SourceFile) -> Iterator[Violation]:
-    """Check that scripts import no tests, no file imports a test module, and only the demo's tests import the demo."""
-    may_import_demo = source.path.startswith(DEMO_AND_ITS_TESTS)
+def no_imports_of_tests(source: SourceFile) -> Iterator[Violation]:
+    """Check that scripts import no tests, and that no file imports a test module."""
     for imported in source.imports:
         if source.package == "scripts" and imported.top == "tests":
             problem = "scripts must not import tests"
         elif imported.top == "tests" and re.search(r"\.(test_|conftest)", imported.candidates[-1]):
             problem = "a test module must not be imported"
-        elif _is_within(imported.candidates[-1], "scripts.failover_drill") and not may_import_demo:
-            problem = "only the demo and its tests may import the demo"
         else:
             continue
         yield source.violation(
@@ -546,4 +539,4 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     has_module_docstring,
     kind_is_spelled_right,
 )
-EVERYWHERE_RULES: tuple[Rule, ...] = (functions_fit_one_screen, no_generic_names, no_imports_of_tests_or_demo)
+EVERYWHERE_RULES: tuple[Rule, ...] = (functions_fit_one_screen, no_generic_names, no_imports_of_tests)

@@ -92,8 +92,8 @@ class Page:
 
 
 def masked(line: str) -> str:
-    """Return ``line`` without the parts that vary between runs: numbers, spacing and site names."""
-    line = re.sub(r"\b(site|host)( [AB]|-[ab])\b", r"\1", line)
+    """Return ``line`` without the parts that vary between runs: numbers, spacing and the demo's winner."""
+    line = re.sub(r"\b(berlin|paris)-host\b", "HOST", line)
     return " ".join(re.sub(r"\d+(\.\d+)?", "N", line).split())
 
 

@@ -359,14 +359,11 @@ def test_unexpected_top_level_entry_is_reported() -> None:
         ("scripts/benchmark/servers.py", "from tests.support.shims import shim", False),
         ("tests/unit/test_a.py", "from tests.unit.test_b import helper", False),
         ("tests/unit/test_a.py", "from tests.unit import test_b", False),
-        ("tests/unit/test_a.py", "from scripts.failover_drill.sites import ArrayView", False),
-        ("tests/unit/test_a.py", "from scripts import failover_drill", False),
         ("tests/unit/test_a.py", "from target.harness.arrays import Array", True),
-        ("tests/unit/scripts/failover_drill/test_a.py", "from scripts.failover_drill import checks", True),
     ],
 )
 def test_shared_code_is_imported_only_from_support_and_harness(path: str, statement: str, is_allowed: bool) -> None:
-    assert (not list(rules.no_imports_of_tests_or_demo(SourceFile(path, statement)))) is is_allowed
+    assert (not list(rules.no_imports_of_tests(SourceFile(path, statement)))) is is_allowed
 
 
 @pytest.mark.parametrize(

@@ -34,6 +34,10 @@ def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
     assert "configuration is valid" in output(pairvol, "config", "check", "--config", config, "--portal", "127.0.0.1:0")
 
 
+def test_demo_runs_without_extras(prefix: Path) -> None:
+    assert "checks passed" in output(prefix / "bin/pairvol", "demo", "--first", "paris")
+
+
 USES_FIXTURES = """
 def test_it(iscsi_array, stretched_pair):
     import pairvol.testing, target.array.array

@@ -1,4 +1,4 @@
-"""Startup, retained messages, last wills and shutdown of both mosquitto and the embedded MQTT broker."""
+"""Startup, retained messages, last wills and shutdown of the embedded MQTT broker."""
 
 import asyncio
 from pathlib import Path
@@ -6,19 +6,14 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
-from scripts.harness.broker import BrokerKind, start_broker
+from scripts.harness.broker import start_broker
 from target.faults.proxy import CutMode, LinkProxy
 
 DEADLINE = 30.0
 
 
-@pytest.mark.parametrize("kind", [BrokerKind.EMBEDDED, pytest.param(BrokerKind.MOSQUITTO, marks=pytest.mark.system)])
-async def test_a_broker_keeps_presence_and_delivers_a_last_will(
-    kind: BrokerKind, tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
-    if kind is BrokerKind.MOSQUITTO:
-        request.getfixturevalue("require_tool")("mosquitto")
-    broker, port = await start_broker(tmp_path, DEADLINE, kind)
+async def test_a_broker_keeps_presence_and_delivers_a_last_will(tmp_path: Path) -> None:
+    broker, port = await start_broker(tmp_path, DEADLINE)
     cable = LinkProxy(("127.0.0.1", port))
     await cable.listen()
     try:

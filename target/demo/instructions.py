@@ -1,0 +1,46 @@
+"""The instructions that ``pairvol demo --keep`` prints for the user's own commands and initiator. [IO]"""
+
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+from target.demo.sites import DATA, QUORUM, SHARED, Site, Sites
+
+
+def print_instructions(sites: Sites) -> None:
+    berlin = _format_command(sites.berlin)
+    luns = ", ".join(f"{volume.lun} is {volume.name}" for volume in (QUORUM, DATA, SHARED))
+    transcript = sites.transcript
+    transcript.begin_section(
+        "Both sites stay up",
+        "Run any command in another terminal. The last one admits your own initiator, and prints its login:",
+        f"  {berlin} status",
+        f"  {_format_command(sites.paris)} events",
+        f"  {berlin} host add iqn.2026-11.org.example:mine --volume shared",
+        "",
+        f"Or log in as one of the demo's hosts, through its shim. LUN {luns}.",
+    )
+    for site in sites.both:
+        address, port = site.portal.address
+        url = f"iscsi://{site.account.user}%{site.account.secret}@{address}:{port}/{site.portal.target_name}"
+        transcript.print(f"  iscsi-inq -i {site.initiator_name} {shlex.quote(f'{url}/{QUORUM.lun}')}")
+    transcript.print(
+        "These are libiscsi's URLs, with CHAP_USER%CHAP_SECRET before the @. The initiator name must be the one shown.",
+        "",
+        f"Web UI: {sites.berlin.web_ui} (berlin), {sites.paris.web_ui} (paris)",
+        f"Press Ctrl-C to stop both sites and delete {sites.berlin.array.directory}, which has their volumes and logs.",
+    )
+
+
+def _format_command(site: Site) -> str:
+    """Return ``pairvol -a DIRECTORY``, with the program's path unless the shell finds this installation by name."""
+    program = Path(sys.argv[0]).resolve()
+    on_path = shutil.which("pairvol")
+    if program.suffix == ".py":
+        words = [sys.executable, "-m", "target"]
+    elif on_path and Path(on_path).resolve() == program:
+        words = ["pairvol"]
+    else:
+        words = [str(program)]
+    return shlex.join([*words, "-a", str(site.array.state)])

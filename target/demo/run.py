@@ -1,0 +1,100 @@
+"""One run of ``pairvol demo``, from its temporary directory to its exit status. [IO]
+
+``setup`` starts two arrays, two shims and a witness as child processes. The two hosts are simulated in this process,
+each with its own iSCSI sessions. ``quorum_disk`` and ``site_loss`` are the two parts, and read like their output.
+"""
+
+import asyncio
+import shutil
+import signal
+import sys
+import tempfile
+from contextlib import AsyncExitStack, ExitStack, suppress
+from pathlib import Path
+
+from aiomqtt import MqttError
+
+from initiator_shim.pair_control.exit_codes import INTERRUPTED, OK
+from storage_model.errors import PairvolError
+from target.demo.instructions import print_instructions
+from target.demo.options import Options
+from target.demo.quorum_disk import QuorumDiskScenario
+from target.demo.setup import Setup
+from target.demo.site_loss import run_site_loss
+from target.demo.transcript import CheckFailed, Transcript
+
+_FAILED = 1
+_WATCH_PAUSE_SECONDS = 3.0
+_LEGEND = """\
+The figures are those of patent application JP2003-76592A. P-VOL is the primary replica, and S-VOL the secondary.
+PAIR is in sync, PSUS is split, and PSUE is suspended by a fault. A new epoch begins when the arrays commit a change."""
+
+
+def run_demo(options: Options) -> int:
+    """Run the demo and return its exit status. Its files are deleted, unless it fails unexpectedly."""
+    directory = Path(tempfile.mkdtemp(prefix="pairvol-demo-")).absolute()
+    with ExitStack() as removal:
+        removal.callback(shutil.rmtree, directory, ignore_errors=True)
+        try:
+            asyncio.run(_run(options, directory))
+        except asyncio.CancelledError:
+            return INTERRUPTED
+        except (PairvolError, MqttError, TimeoutError) as error:
+            if isinstance(error, CheckFailed) and not options.has_shims:
+                print("\nEach array granted the RESERVE on its own replica. This is the problem that the shims solve.")
+            else:
+                removal.pop_all()
+                problem = " ".join(str(error).split()) or "a command timed out"
+                print(f"pairvol: demo: {problem}; the logs are in {directory}", file=sys.stderr)
+            return _FAILED
+    return OK
+
+
+async def _run(options: Options, directory: Path) -> None:
+    _cancel_at_signals()
+    pause_seconds = _WATCH_PAUSE_SECONDS if options.is_watched else 0.0
+    transcript = Transcript(is_verbose=options.is_verbose, pause_seconds=pause_seconds)
+    transcript.print("Two sites, berlin and paris, on this machine. Each has a storage array and a simulated host.")
+    if options.is_verbose:
+        transcript.print(_LEGEND)
+    async with AsyncExitStack() as processes:
+        sites = await Setup(options, directory, transcript, processes).run()
+        if options.is_watched:
+            transcript.print("", f"Open the web UI of paris, {sites.paris.web_ui}, and then press Enter.")
+            await _wait_for_enter()
+        async with AsyncExitStack() as sessions:
+            await QuorumDiskScenario(sites, options, sessions).run()
+        if options.has_site_loss:
+            async with AsyncExitStack() as sessions:
+                await run_site_loss(sites, sessions)
+        await sites.wait_until_healthy()
+        transcript.summarize()
+        if options.should_keep:
+            print_instructions(sites)
+            with suppress(asyncio.CancelledError):  # Ctrl-C is the normal end
+                await asyncio.Future()
+
+
+def _cancel_at_signals() -> None:
+    """Cancel the current task at the first signal. Later signals do not interrupt the cleanup."""
+    task = asyncio.current_task()
+    assert task is not None
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it
+        numbers.append(signal.SIGHUP)
+    for number in numbers:
+        asyncio.get_running_loop().add_signal_handler(number, lambda: task.cancelling() or task.cancel())
+
+
+async def _wait_for_enter() -> None:
+    """Wait for a line from the terminal, if there is one."""
+    if not sys.stdin.isatty():
+        return
+    loop = asyncio.get_running_loop()
+    has_line = asyncio.Event()
+    loop.add_reader(sys.stdin, has_line.set)
+    try:
+        await has_line.wait()
+    finally:
+        loop.remove_reader(sys.stdin)
+    sys.stdin.readline()

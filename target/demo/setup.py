@@ -1,0 +1,114 @@
+"""The setup of the demo's sites, with the commands and the defaults of a real installation. [IO]"""
+
+import asyncio
+import sys
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+from storage_model.management.hosts import HostAddResult
+from target.demo.options import SITE_NAMES, Failure, Options
+from target.demo.sites import DATA, QUORUM, SHARED, TIMEOUT_SECONDS, Site, Sites, run_command
+from target.demo.transcript import Transcript
+from target.faults.proxy import CutMode, LinkProxy
+from target.harness.arrays import Program, Shim
+from target.harness.processes import ChildProcess, free_port
+from target.harness.site import SiteProcess
+from target.harness.waiting import wait_until
+from target.management.setup.witness_service import WitnessDirectory
+
+_LOOPBACK = "127.0.0.1"
+
+
+class Setup:
+    """The operator, who prints each command and runs it. ``cleanup`` kills the processes."""
+
+    def __init__(self, options: Options, directory: Path, transcript: Transcript, cleanup: AsyncExitStack) -> None:
+        self._options = options
+        self._directory = directory
+        self._transcript = transcript
+        self._cleanup = cleanup
+        self._link_ports = {name: free_port() for name in SITE_NAMES}
+        self._web_addresses = {name: f"{_LOOPBACK}:{free_port()}" for name in SITE_NAMES}
+
+    async def run(self) -> Sites:
+        """Return both sites, with their volumes and hosts. Raises ProcessFailed if a command fails."""
+        self._transcript.begin_section("Setup, with TLS and CHAP (addresses, ports and directories are not shown)")
+        berlin = SiteProcess(self._directory, "berlin")
+        paris = SiteProcess(self._directory, "paris")
+        witness_token = await self._start_witness()
+        initialized = await self._create_site(berlin, "init berlin --witness TOKEN", witness_token)
+        await self._start(berlin, "berlin", "serve")
+        await self._create_site(paris, "join paris TOKEN", initialized["token"])
+        link = LinkProxy((_LOOPBACK, self._link_ports["paris"]))
+        if self._options.failure is Failure.LINK:
+            await self._route_link(berlin, link)
+        await self._start(paris, "paris", "serve")
+        await self._add_volumes(berlin)
+        sites = [await self._add_host(array) for array in (berlin, paris)]
+        await asyncio.gather(*(self._start(site.shim, site.host, "shim TOKEN") for site in sites if site.shim))
+        return Sites(sites[0], sites[1], link, self._transcript)
+
+    async def _start_witness(self) -> str:
+        """Start the witness, and return its token."""
+        self._transcript.report_command("witness", "witness serve")
+        state = self._directory / "witness"
+        port = free_port()
+        options = f"--address={_LOOPBACK}", f"--port={port}", f"--state-dir={state}"
+        command = sys.executable, "-m", "target", "witness", "serve", *options
+        witness = await ChildProcess.start("witness", command, self._directory)
+        self._cleanup.push_async_callback(witness.kill)
+        await witness.until_listening(port)
+        return WitnessDirectory(state).read_token().encode()
+
+    async def _create_site(self, array: SiteProcess, command: str, token: str) -> Any:
+        return await run_command(
+            array,
+            command,
+            f"--address={_LOOPBACK}",
+            f"--iscsi-port={free_port()}",
+            f"--link-port={self._link_ports[array.name]}",
+            f"--http={self._web_addresses[array.name]}",
+            transcript=self._transcript,
+            token=token,
+        )
+
+    async def _route_link(self, berlin: SiteProcess, link: LinkProxy) -> None:
+        """Make berlin, which opens the replication link, connect through a proxy that can be cut."""
+        host, port = await link.listen()
+        self._cleanup.push_async_callback(link.close)
+        self._cleanup.callback(link.cut, CutMode.RESET)
+        (berlin.state / "config.d" / "proxy.toml").write_text(f'[remote_copy]\npeer = "{host}:{port}"\n')
+        await berlin.manage("config reload")
+
+    async def _add_volumes(self, berlin: SiteProcess) -> None:
+        async def is_connected() -> bool:
+            return [site.is_reachable for site in (await berlin.fetch_health()).sites] == [True, True]
+
+        await wait_until(is_connected, within=TIMEOUT_SECONDS, interval=0.1, what="the replication link")
+        # A quorum disk refuses a RESERVE that bypasses the shim, so the patent's problem needs an ordinary volume.
+        kind = "--quorum" if self._options.has_shims else "--active-passive"
+        for volume, settings in (
+            (QUORUM, f"16M {kind} --group cluster"),
+            (DATA, "64M --active-passive --group cluster"),
+            (SHARED, "64M --active-active"),
+        ):
+            await run_command(
+                berlin, f"volume add {volume.name} {settings}", f"--lun={volume.lun}", transcript=self._transcript
+            )
+
+    async def _add_host(self, array: SiteProcess) -> Site:
+        name = f"iqn.2026-11.org.example:{array.name}-host"
+        command = f"host add {name} --near {array.name} --volume quorum data shared"
+        host = HostAddResult.from_json(await run_command(array, command, transcript=self._transcript))
+        assert host.chap is not None, "CHAP is the default"
+        shim = None
+        if host.shim is not None:
+            listen = f"--listen={_LOOPBACK}:{free_port()}"
+            shim = Shim(self._directory, host.shim.token, listen, name=f"{array.name}-shim")
+        return Site(array, f"http://{self._web_addresses[array.name]}/", name, host.chap, shim)
+
+    async def _start(self, program: Program, machine: str, command: str) -> None:
+        self._transcript.report_command(machine, command)
+        await program.start()
+        self._cleanup.push_async_callback(program.kill)

@@ -1,0 +1,148 @@
+"""The demo's two running sites: their processes, their hosts' sessions, and the state of their volumes. [IO]"""
+
+import asyncio
+import time
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from initiator_shim.initiator.chap import ChapCredentials
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.health.report import Kind
+from storage_model.management.catalog import Account
+from storage_model.options.secret import Secret
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_status import PairStatus
+from target.demo.disk import Disk
+from target.demo.transcript import Transcript
+from target.faults.proxy import LinkProxy
+from target.harness.arrays import Portal, Shim
+from target.harness.site import SiteProcess
+from target.harness.waiting import wait_until
+
+TIMEOUT_SECONDS = 60.0
+"""The limit for a login or a change of state, on a busy machine."""
+_MACHINE_FINDINGS = (Kind.LOW_SPACE, Kind.DISK_SLOW)
+
+
+class Volume(NamedTuple):
+    name: str
+    lun: int
+
+
+QUORUM = Volume("quorum", 0)
+DATA = Volume("data", 1)
+SHARED = Volume("shared", 2)
+
+
+async def run_command(array: SiteProcess, command: str, *unshown: str, transcript: Transcript, token: str = "") -> Any:
+    """Print ``pairvol COMMAND``, run it at a site, and return its JSON result. Raises ProcessFailed.
+
+    The command also gets the options ``unshown``, and ``token`` in place of the word TOKEN.
+    """
+    transcript.report_command(array.name, command)
+    completed = await array.cli(*command.replace("TOKEN", token).split(), *unshown, "--json")
+    return completed.json()
+
+
+def shorten_iqn(initiator_name: str) -> str:
+    return initiator_name.rpartition(":")[2]
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """An array, and the account and the shim of the host beside it. With --without-shims, ``shim`` is None."""
+
+    array: SiteProcess
+    web_ui: str
+    initiator_name: str
+    account: Account
+    shim: Shim | None
+
+    @property
+    def name(self) -> str:
+        return self.array.name
+
+    @property
+    def host(self) -> str:
+        return shorten_iqn(self.initiator_name)
+
+    @property
+    def portal(self) -> Portal:
+        """The portal at which the host logs in."""
+        return (self.shim or self.array).portal
+
+    async def open_disk(self, volume: Volume, cleanup: AsyncExitStack) -> Disk:
+        """Log the host in with CHAP. Each volume has its own session, so that writes do not delay a RESERVE."""
+        chap = ChapCredentials(self.account.user, Secret(self.account.secret.encode()))
+        isid = bytes((0x80, 0, 0, 0, 0, volume.lun))
+        session = await IscsiSession.connect(
+            *self.portal.address, self.portal.target_name, self.initiator_name, isid, TIMEOUT_SECONDS, chap=chap
+        )
+        cleanup.callback(session.close)
+        return Disk(session, volume.lun)
+
+    async def kill_host(self) -> None:
+        """Kill the shim, which ends all sessions of the host."""
+        assert self.shim is not None
+        await self.shim.kill()
+
+    async def restart(self) -> None:
+        """Start the processes that were killed."""
+        for program in (self.array, self.shim):
+            if program is not None and not program.running:
+                await program.start()
+
+
+@dataclass(frozen=True, slots=True)
+class Sites:
+    """Both sites. The replication link passes through the proxy ``link`` only with --fail link."""
+
+    berlin: Site
+    paris: Site
+    link: LinkProxy
+    transcript: Transcript
+
+    @property
+    def both(self) -> tuple[Site, Site]:
+        return self.berlin, self.paris
+
+    async def wait_for_state(self, volume: Volume, state: PairState, *, is_detail: bool = False) -> PairStatus:
+        """Wait until the running arrays agree that ``volume`` is in ``state``, print it, and return one's status.
+
+        Raises WaitTimeout.
+        """
+        arrays = [site.array for site in self.both if site.array.running]
+
+        async def fetch_if_agreed() -> list[PairStatus]:
+            statuses = await asyncio.gather(*(array.status(volume.lun) for array in arrays))
+            views = {(each.state, each.epoch, each.owner, _name_primary(each)) for each in statuses}
+            return statuses if len(views) == 1 and statuses[0].state is state else []
+
+        what = f"{volume.name} in state {state.name}"
+        statuses = await wait_until(fetch_if_agreed, within=TIMEOUT_SECONDS, interval=0.1, what=what)
+        status = min(statuses, key=lambda each: each.role)  # the primary's, if its array runs
+        summary = f"{status.state_name}, primary {_name_primary(status)}"
+        if volume is QUORUM:
+            summary += f", owner {shorten_iqn(status.owner.initiator_name)}" if status.owner else ", no owner"
+        self.transcript.report(volume.name, summary, is_detail=is_detail)
+        replicas = ", ".join(f"{each.site} {each.role.cci_label} {each.state.name}" for each in statuses)
+        self.transcript.report("", f"{replicas}, epoch {status.epoch}", is_detail=True)
+        return status
+
+    async def wait_until_healthy(self) -> None:
+        """Wait until ``pairvol health`` has no finding that the demo has caused. Raises CheckFailed."""
+
+        async def list_problems() -> list[str]:
+            findings = [finding for site in self.both for finding in (await site.array.fetch_health()).findings]
+            return [f"{each.subject}: {each.describe()}" for each in findings if each.kind not in _MACHINE_FINDINGS]
+
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while (problems := await list_problems()) and time.monotonic() < deadline:  # noqa: ASYNC110 - no event
+            await asyncio.sleep(0.1)
+        self.transcript.check("both sites have recovered", not problems, "; ".join(problems), is_detail=True)
+        self.transcript.report("health", (await self.berlin.array.fetch_health()).format_headline())
+
+
+def _name_primary(status: PairStatus) -> str:
+    return status.site if status.role is PairRole.P_VOL else status.peer_site
