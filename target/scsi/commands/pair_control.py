@@ -129,8 +129,6 @@ async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutc
         if lu.pair is not None and lu.pair.status().is_isolated:
             raise _map_refusal(Refusal.ISOLATED) from None
         raise
-    if claim is not None and request.verb is PairVerb.TAKEOVER:
-        _release_other_host(lu, claim)
     if claim is not None and lu.io_stats is not None:
         lu.io_stats.claims_won += 1
     # The requester of the change needs no unit attention (SPC-4 5.15.2.7).
@@ -260,13 +258,6 @@ async def _withdraw(lu: LogicalUnit, claim: ITNexus | None) -> None:
         lu.io_stats.claims_withdrawn += 1
     if lu.pair is not None:
         await lu.pair.withdraw(claim)
-
-
-def _release_other_host(lu: LogicalUnit, owner: ITNexus) -> None:
-    """Release the reservation of the host that a takeover has replaced with ``owner``. It may still be logged in."""
-    holder = lu.reservation.holder
-    if holder is not None and holder.initiator_name != owner.initiator_name:
-        lu.reservation.drop(holder)
 
 
 class _ClaimReservation(Enum):
