@@ -140,6 +140,8 @@ class VolumeFacts(Message, frozen=True):
     quorum_hosts: tuple[QuorumHost, ...] = ()
     has_registrations: bool = False
     """True for an active/passive quorum disk that has persistent registrations."""
+    should_arm: bool = False
+    """True if the quorum disk arms itself as soon as it is in sync."""
 
 
 class AccessFacts(Message, frozen=True):

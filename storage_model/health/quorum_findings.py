@@ -8,7 +8,7 @@ from storage_model.health.service_findings import suggest_takeover
 from storage_model.health.volume_view import VolumeView
 from storage_model.nexus import shorten_name
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import PairStatus
 
 _NO_WINNER = "no host can win the quorum disk"
 _CONSEQUENCE = "that host cannot win the quorum disk"
@@ -31,7 +31,7 @@ def check_quorum_disk(view: VolumeView) -> Iterator[Finding]:
         yield view.report(Kind.QUORUM_BLOCKED, _NO_WINNER, detail, _CLEAR_REGISTRATIONS)
     elif view.is_peer_missing:
         yield _report_missing_peer(view, status)
-    elif status.state is PairState.PAIR and status.owner is None and not view.has(StatusFlag.IN_DOUBT):
+    elif status.state is PairState.PAIR and status.owner is None and not view.volume.should_arm:
         fix = Fix("To arm it", f"pairvol pair split {status.selector}")
         yield view.report(Kind.QUORUM_BLOCKED, _NO_WINNER, "it has no owner, and is not armed", fix)
 

@@ -430,6 +430,7 @@ class HealthMonitor:
             missing_backup=self._find_missing_backup(config, control),
             quorum_hosts=self._list_quorum_hosts(config.lun) if is_won_by_claim else (),
             has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),
+            should_arm=control is not None and control.replica.record.committed.should_arm,
         )
 
     def _find_missing_backup(self, config: VolumeConfig, control: PairControl | None) -> str:
