@@ -229,6 +229,9 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
     ):
         if is_invalid:
             raise UserError(message, fix="")
+    if request.quorum and wanted.online_pairing_obstacle:
+        problem = f"volume {request.name} cannot be a quorum disk: it {wanted.online_pairing_obstacle}"
+        raise UserError(problem, fix="omit that option, or --quorum")
     if mode is not Mode.LOCAL and wanted.online_pairing_obstacle:
         problem = f"volume {request.name} cannot be replicated: it {wanted.online_pairing_obstacle}"
         raise UserError(problem, fix="omit that option, or add it with --local")

@@ -250,6 +250,7 @@ async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites)
         ("pair takeover data --force --incomplete", "--incomplete applies only to a takeover without berlin"),
         (f"{horctakeover} --incomplete", "--incomplete applies only"),
         ("pair split cluster --writable", "--writable does not apply to the quorum disk"),
+        ("volume add scratch 1M --quorum --local --memory", "cannot be a quorum disk"),
         ("pair split data --writable", "already split without --writable"),
     ):
         assert message in await refuse(cluster, "paris", line)
