@@ -197,6 +197,9 @@ def _check_can_become_writable(status: PairStatus) -> None:
     if status.is_won_by_claim:
         problem = f"--writable does not apply to the quorum disk {status.volume_name}, which only its owner may write"
         raise UserError(problem, fix="omit the option, or split only the other volumes")
+    if status.is_stretched:
+        problem = f"--writable does not apply to {status.volume_name}, whose secondary forwards writes (active/active)"
+        raise UserError(problem, fix="omit the option; for a writable copy, export a snapshot")
     if _is_split_as(status, is_writable=False):
         problem = f"{status.volume_name} is already split without --writable"
         raise UserError(problem, fix=f"first run pairvol pair resync {status.selector}")

@@ -251,6 +251,7 @@ async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites)
         (f"{horctakeover} --incomplete", "--incomplete applies only"),
         ("pair split cluster --writable", "--writable does not apply to the quorum disk"),
         ("volume add scratch 1M --quorum --local --memory", "cannot be a quorum disk"),
+        ("pair split log --writable", "whose secondary forwards writes"),
         ("pair split data --writable", "already split without --writable"),
     ):
         assert message in await refuse(cluster, "paris", line)
