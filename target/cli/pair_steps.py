@@ -27,6 +27,7 @@ from storage_model.health.report import list_names
 from storage_model.management.pair import PairUsage
 from storage_model.management.plan import Plan
 from storage_model.nexus import ITNexus
+from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
 from target.cli.live_output import LiveOutput
@@ -43,6 +44,22 @@ async def plan_changes(
     changed = select_changed(units, command)
     usage = await fetch_usage(session, changed, args)
     return sum((plan_change(command, unit.status, usage) for unit in changed), Plan())
+
+
+def check_can_become_writable(units: list[PairUnit], option: str) -> None:
+    """Raise UserError if a split with ``option`` would not let hosts write to the secondary of each pair."""
+    for status in (unit.status for unit in units):
+        name = status.volume_name
+        if status.is_won_by_claim:
+            problem = f"{option} does not apply to the quorum disk {name}, which only its owner may write"
+            raise UserError(problem, fix="omit the option, or split only the other volumes")
+        if status.is_stretched:
+            problem = f"{option} does not apply to the active/active volume {name}, whose secondary forwards writes"
+            raise UserError(problem, fix="omit the option; for a writable copy, export a snapshot")
+        is_read_only = status.state is PairState.PSUS and StatusFlag.S_VOL_WRITABLE not in status.flags
+        if is_read_only and len(units) > 1:  # the array refuses a single pair, but skips it in a group
+            problem = f"{name} is already split without {option}"
+            raise UserError(problem, fix=f"first run pairvol pair resync {status.selector}")
 
 
 async def follow_progress(

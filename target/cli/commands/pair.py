@@ -45,6 +45,7 @@ from target.cli.connection import SiteRule, parse_seconds
 from target.cli.pair_steps import (
     add_group_members,
     add_owner,
+    check_can_become_writable,
     check_incomplete,
     choose_owner,
     follow_progress,
@@ -185,24 +186,10 @@ def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
 async def _split(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter) -> int:
     command = PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE if args.writable else PairOption.NONE)
     if args.writable:
-        for unit in units:
-            _check_can_become_writable(unit.status)
+        check_can_become_writable(units, "--writable")
     if all(_is_split_as(unit.status, is_writable=args.writable) for unit in units):
         return print_plan(args, Plan()) if args.dry_run else OK
     return await _change(session, units, args, report, command, Plan())
-
-
-def _check_can_become_writable(status: PairStatus) -> None:
-    """Raise UserError if a split would not let hosts write to the pair's secondary."""
-    if status.is_won_by_claim:
-        problem = f"--writable does not apply to the quorum disk {status.volume_name}, which only its owner may write"
-        raise UserError(problem, fix="omit the option, or split only the other volumes")
-    if status.is_stretched:
-        problem = f"--writable does not apply to {status.volume_name}, whose secondary forwards writes (active/active)"
-        raise UserError(problem, fix="omit the option; for a writable copy, export a snapshot")
-    if _is_split_as(status, is_writable=False):
-        problem = f"{status.volume_name} is already split without --writable"
-        raise UserError(problem, fix=f"first run pairvol pair resync {status.selector}")
 
 
 def _is_split_as(status: PairStatus, *, is_writable: bool) -> bool:

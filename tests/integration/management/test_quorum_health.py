@@ -58,7 +58,7 @@ async def follow_advice(cluster: QuorumSites, site: str, condition: str) -> str:
 
 async def refuse(cluster: QuorumSites, site: str, line: str) -> str:
     status, output, error = await cluster.sites.cli(site, *line.split())
-    assert (status, output, error.count("\n")) == (242 if line.startswith("cci") else 2, "", 1), error
+    assert (status, output, error.count("\n")) == (242 if "horctakeover" in line else 2, "", 1), error
     return error
 
 
@@ -242,7 +242,9 @@ async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites)
     await cluster.run(f"host add iqn.2026-11.org.example:node1 --near berlin {GROUP}")
     await cluster.run(f"host add iqn.2026-11.org.example:node2 --near paris {GROUP}")
     await cluster.run("host add iqn.2026-11.org.example:backup --near paris --volume data")
-    await cluster.run("pair split data")
+    await cluster.run("volume add db 1M --active-passive")
+    await cluster.run("pair split db")
+    await cluster.run("volume add index 1M --active-passive --group db")
     horctakeover = "cci horctakeover cluster --force --yes-i-know cluster"
     for line, message in (
         ("pair takeover cluster --force --owner node2", "berlin is connected, so the hosts' RESERVE decides"),
@@ -252,7 +254,8 @@ async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites)
         ("pair split cluster --writable", "--writable does not apply to the quorum disk"),
         ("volume add scratch 1M --quorum --local --memory", "cannot be a quorum disk"),
         ("pair split log --writable", "whose secondary forwards writes"),
-        ("pair split data --writable", "already split without --writable"),
+        ("cci pairsplit log -rw", "-rw does not apply"),
+        ("pair split db --writable", "db is already split without --writable"),
     ):
         assert message in await refuse(cluster, "paris", line)
 

@@ -33,7 +33,7 @@ from target.cli.client import ClientCommand, print_plan
 from target.cli.command import print_error
 from target.cli.connection import SiteRule, open_session
 from target.cli.health_view import format_findings
-from target.cli.pair_steps import follow_progress, plan_changes
+from target.cli.pair_steps import check_can_become_writable, follow_progress, plan_changes
 from target.cli.selection import (
     add_cci_selection,
     add_json,
@@ -230,8 +230,17 @@ def _is_confirmed(args: argparse.Namespace) -> bool:
     return bool(args.force or (_operation(args) == "resync" and args.good))
 
 
+async def _select(session: IscsiSession, args: argparse.Namespace) -> tuple[list[PairUnit], PairControlOut]:
+    """Return the selected pairs, and the command for them. Raises UserError."""
+    units = await find_selected(session, args)
+    command = build_pair_command(args)
+    if PairOption.S_VOL_WRITABLE in command.options:
+        check_can_become_writable(units, "-rw")
+    return units, command
+
+
 async def _dry_run_change(session: IscsiSession, args: argparse.Namespace) -> int:
-    units, command = await find_selected(session, args), build_pair_command(args)
+    units, command = await _select(session, args)
     if exit_code := check_change(select_changed(units, command), command, _reporter(args)):
         return exit_code
     plan = await plan_changes(session, units, command, args) + await _plan_reservations(session, units, command, args)
@@ -256,7 +265,7 @@ async def _check_losses(
 
 @listing_pairs
 async def _run_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
-    units, command = await find_selected(session, args), build_pair_command(args)
+    units, command = await _select(session, args)
     if exit_code := await _check_losses(session, units, command, args):
         return exit_code
     is_forced_delete = command.service_action is PairOut.DELETE and args.force
