@@ -54,8 +54,14 @@ def _overlook_the_win(self: Arming) -> None:
     self._owner = self._replica.record.committed.owner
 
 
-def _forget_the_won_epoch(self: Arming) -> None:
-    self._won_epoch = 0
+def _won_epoch_is_forgotten() -> Patches:
+    original = Arming._end_challenge
+
+    def end_challenge(self: Arming) -> None:
+        original(self)
+        self._won_epoch = 0
+
+    return [(Arming, "_end_challenge", end_challenge)]
 
 
 def _end_challenge_in_copy(self: Arming) -> None:
@@ -113,9 +119,9 @@ ARMING = tuple(
         ("reset-extends-timer", "each reset restarts the timer", "resets",
          _before("_start_timer", Arming._end_challenge)),
         ("timer-survives-renewal", "a renewal does not cancel the timer", "defence", _without(Arming, "on_renewed")),
-        ("timer-survives-win", "a win does not cancel the timer", "one-site", _before("update", _overlook_the_win)),
+        ("timer-survives-win", "a win does not cancel the timer", "late-reset", _before("update", _overlook_the_win)),
         ("challenge-of-old-epoch", "a reset from before the win challenges the winner", "late-reset",
-         _before("update", _forget_the_won_epoch)),
+         _won_epoch_is_forgotten),
         ("resync-ends-challenge", "a link loss and its resync cancel the timer", "cut",
          _before("update", _end_challenge_in_copy)),
         ("armed-in-copy", "the disk is armed while its replicas differ", "cut", _arms_in_copy),

@@ -67,6 +67,11 @@ class ArmingWorld(World):
                 yield event
         yield ("clocks",)
 
+    def _of_host(self, state: State, number: int) -> Iterator[Event]:
+        for event in super()._of_host(state, number):
+            if not self.scope.only or event[0] in _DELIVERIES or event[0] == self.scope.only[number]:
+                yield event
+
     def _clocks(self, state: State) -> State:
         for site in (0, 1):
             state = self._array_step(state, site, ("tick",))
@@ -79,11 +84,14 @@ class ArmingWorld(World):
         after = after._replace(beyond=self._track(state, event, after))
         for site in (0, 1):
             self._check_split(state, after, site)
-        for site, output in (entry for kind, entry in self.outputs if kind == "array"):
+        for site, output in self._list_array_outputs():
             self._check_answer(state, after, site, output)
         if self._is_quiet(after) and not any(host.does or host.commands for host in after.hosts):
             self._check_armed(after)
         return after
+
+    def _list_array_outputs(self) -> list[tuple[int, Output]]:
+        return [entry for kind, entry in self.outputs if kind == "array"]
 
     # Ghost state
 
@@ -112,8 +120,9 @@ class ArmingWorld(World):
                 challenge = challenge._replace(at_most=0 if challenge.is_in_transit else None, at_least=None)
         if event[0] == "crash":
             challenge = self._add_cause(challenge._replace(at_least=None), after, event[1])
-        if event[0] == "reset":
-            challenge = self._add_cause(challenge, after, self.scope.sites[event[1]])
+        for site, output in self._list_array_outputs():
+            if output.what == "LUN RESET":  # it takes effect when the aborted commands have ended
+                challenge = self._add_cause(challenge, after, site)
         for site in (0, 1):
             if self._arming(after, site).is_owner_logged_out:
                 challenge = self._add_cause(challenge, after, site)

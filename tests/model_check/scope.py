@@ -143,7 +143,7 @@ class Scope:
     outlooks: int = 1
     """Liveness is checked from one in this many states. Checking all states takes five sixths of the time."""
     only: tuple[str, ...] = ()
-    """The only command that each host may send, for stretched pairs."""
+    """The only command that each host may send, for stretched pairs and in scopes with challenges."""
     hosts: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -431,17 +431,20 @@ _ARMING = (
             Budget(resets=1, reserves=1), pairs=2, grouped=2, in_turn=True),
     _arming("defence", "the owner writes, and renews at any time after a reset", (0,),
             Budget(resets=1, reserves=1, writes=1)),
-    _arming("challenge", "a reset, a renewal and a challenger at the other site", (0, 1), Budget(resets=1, reserves=2)),
+    _arming("challenge", "a reset, a renewal and a challenger at the other site", (0, 1),
+            Budget(resets=1, reserves=2), in_turn=True),
     _arming("one-site", "a reset, a renewal and a challenger at the owner's site", (0, 0),
-            Budget(resets=1, reserves=2)),
+            Budget(resets=1, reserves=2), in_turn=True),
     _arming("session", "the owner's shim dies, and the owner may renew", (0,), Budget(reserves=2, deaths=1),
             own_reserves=2),
     _arming("restart", "a reset, and an array restarts", (0, 1), Budget(resets=1, crashes=1), in_turn=True),
     _arming("cut", "a reset, and the link breaks", (0, 1), Budget(resets=1, cuts=1)),
-    _arming("cut-renewal", "a reset and a renewal, and the link breaks", (0,), Budget(resets=1, reserves=1, cuts=1)),
-    _arming("race", "Figure 7 with a reset", (0, 1), Budget(resets=1, reserves=2), owner=None, state=PairState.PSUS),
-    _arming("late-reset", "a reset may reach the leader after the next win", (0, 1), Budget(resets=1, reserves=1),
-            state=PairState.PSUS),
+    _arming("cut-renewal", "a reset and a renewal, and the link breaks", (0,), Budget(resets=1, reserves=1, cuts=1),
+            in_turn=True),
+    _arming("race", "Figure 7 with a reset", (0, 1), Budget(resets=1, reserves=2), owner=None, state=PairState.PSUS,
+            in_turn=True),
+    _arming("late-reset", "a reset may reach the leader after the next win", (0, 0, 1), Budget(resets=2, reserves=1),
+            state=PairState.PSUS, only=("", "reserve", "reset")),
     _arming("release", "the owner releases, and the link breaks", (0,), Budget(releases=1, cuts=1)),
     _arming("takeover", "a forced takeover without an owner", (0,), Budget(cuts=1, takeovers=1), in_turn=True),
 )  # fmt: skip
