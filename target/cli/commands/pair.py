@@ -85,8 +85,8 @@ _THROTTLE_EPILOG = """\
 The limit applies to both sites if they are connected. At each, it lasts until the array exits, or reloads a different
 copy_rate from its configuration."""
 _VERIFY_EPILOG = """\
-Run this at either site, while the volume is in sync. The arrays exchange digests, not data. Regions that differ
-are reported, and not repaired. The exit status is 1 if regions differ, or if the comparison was aborted."""
+Run this at either site, while the volume is in sync or armed. The arrays exchange digests, not data. Regions that
+differ are reported, and not repaired. The exit status is 1 if regions differ, or if the comparison was aborted."""
 _EMPTY_COPY_SECONDS = 0.9
 _SITE_ADVICE = dict.fromkeys(("--site", "--to", SURPLUS_WORD), "this command at the site that is to be the primary")
 _CCI_OPTIONS = {"-g": "NAME", "-d": "NAME --single"}
