@@ -98,6 +98,7 @@ class Reader:
         """Return ``text`` with the ports, directories and interpreter of this run."""
         text = text.replace("/tmp/", f"{self.directory}/")
         text = _PORT.sub(lambda port: self.ports.setdefault(port[0], str(free_port())), text)
+        text = text.replace("scripts/demo", "pairvol demo")
         return _LAUNCHER.sub(lambda launcher: f"{sys.executable} -m {module_of(launcher[1])}", text)
 
     async def follow(self, block: Block) -> None:
