@@ -250,8 +250,9 @@ async def test_advised_repair_of_a_mismatch_keeps_the_writes_of_hosts(sites: Sit
 async def test_swap_does_not_discard_writes(sites: Sites) -> None:
     await sites.succeed("berlin", "split db --writable")
     assert await sites.write("berlin") and await sites.write("paris")
-    for line in ("swap db", "takeover db", "takeover db --incomplete", "takeover db --incomplete --force"):
+    for line in ("swap db", "takeover db", "takeover db --force"):
         assert "both replicas were written" in await sites.refuse("paris", line)
+    assert "--incomplete applies only" in await sites.refuse("paris", "takeover db --force --incomplete")
     assert "both replicas were written" in await sites.refuse("berlin", "swap db --to paris")
 
 
