@@ -39,7 +39,7 @@ class Decision:
     If the host won, ``epoch`` is the pair epoch in which it became the owner, now or earlier. If it lost, ``epoch`` is
     the latest epoch seen, or 0. ``is_arbitrated`` is False if the volume is stretched or not a quorum volume.
     ``is_withdrawn`` is False if the host lost and the array did not confirm the WITHDRAW command, which releases the
-    host's reservation.
+    host's reservation. ``is_renewal`` is True if the owner has repeated its RESERVE of a disk that is not armed.
     """
 
     has_won: bool
@@ -47,6 +47,7 @@ class Decision:
     reason: str
     is_arbitrated: bool = True
     is_withdrawn: bool = True
+    is_renewal: bool = False
 
 
 async def arbitrate(
@@ -148,11 +149,11 @@ def _remaining_or_raise(deadline: Deadline) -> float:
 
 def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
     if status.is_owned_here_by(nexus.initiator_name):
+        if status.state is not PairState.PSUS:
+            return Decision(True, status.epoch, "already the owner", is_renewal=True)
         # In PSUS the array commits a new epoch for the owner, or only votes for it if the peer is unreachable.
-        next_epoch = "; the next epoch is also committed or prepared for it, so that no other host can win it"
-        return Decision(
-            True, status.epoch, "already the owner" + (next_epoch if status.state is PairState.PSUS else "")
-        )
+        next_epoch = "the next epoch is also committed or prepared for it, so that no other host can win it"
+        return Decision(True, status.epoch, f"already the owner; {next_epoch}")
     # The command was conditional on the epoch in `status`, so it committed the next epoch.
     verb = "resync of the P-VOL" if status.role is PairRole.P_VOL else "swap resync of the S-VOL"
     return Decision(True, status.epoch + 1, f"the {verb} was committed")

@@ -239,7 +239,8 @@ class ShimPortal:
             connection.on_decision(event.itt, decision)
             if not decision.is_withdrawn:
                 control.reset()
-        level = logging.DEBUG if not decision.is_arbitrated else logging.INFO if decision.has_won else logging.WARNING
+        is_routine = decision.is_renewal or not decision.is_arbitrated
+        level = logging.DEBUG if is_routine else logging.INFO if decision.has_won else logging.WARNING
         if decision.has_won or self._conflict_log.should_log(nexus.initiator_name):  # a loser may retry forever
             _log.log(level, "%s", describe_decision(decision, nexus, event.lun))
         if self._on_decision is not None and decision.is_arbitrated:

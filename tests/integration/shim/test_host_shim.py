@@ -39,6 +39,14 @@ async def assert_shim_fails(pattern: str, *arguments: str) -> None:
     assert re.fullmatch(f"pairvol: .*{pattern}.*\n", result.error), result.error
 
 
+async def test_shim_logs_a_win_but_not_its_renewals(lab: QuorumSites) -> None:
+    node = await lab.add_host("node1", "berlin")
+    session = await node.log_in()
+    assert [await send(session, RESERVE_6) for _ in range(3)] == [GOOD] * 3
+    await node.shim.stop()
+    assert node.shim.log.count("won epoch") == 1
+
+
 async def test_host_reserves_the_quorum_disk_only_through_its_shim(lab: QuorumSites) -> None:
     await lab.run("volume add data 8M --active-passive")
     node1 = await lab.add_host("node1", "berlin", "--volume quorum data")
