@@ -9,9 +9,8 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
-from functools import partial, reduce
+from functools import partial
 from itertools import chain
-from operator import and_
 from pathlib import Path
 from types import FrameType
 
@@ -30,7 +29,6 @@ from tests.support.raw_initiator import RawInitiator
 
 DEPTH = 32
 SAMPLES = 60
-WINDOW = 3
 _BLOCKS = 8
 _WRITES = [
     ScsiCommandPdu(
@@ -118,12 +116,10 @@ async def test_operation_stays_within_its_limit(
             before = len(pair.calls)
             for commands in steps:
                 assert await execute(host, commands) == []
-            samples.append(pair.calls[before:])
-    # Timers and the order in which threads wake add calls, on a busy machine to every sample, but not always the same
-    # ones. So take the minimum for each function. Work that a sample finishes after its response is counted in the next
-    # one, so take several in a row.
-    windows = (samples[start : start + WINDOW] for start in range(SAMPLES - WINDOW + 1))
-    calls = reduce(and_, (Counter(chain(*window)) for window in windows))
-    per_operation = calls.total() / WINDOW / len(steps[0])
-    print(per_operation, "calls:", calls)
+            samples.append(Counter(pair.calls[before:]))
+    # Timers and the order in which threads wake add calls, on a busy machine to most samples, but not always the same
+    # ones. So take a low percentile for each function. The minimum would miss work that ends after a response.
+    calls = Counter({name: sorted(each[name] for each in samples)[SAMPLES // 6] for name in set(chain(*samples))})
+    per_operation = calls.total() / len(steps[0])
+    print(per_operation, "calls:", +calls)
     assert per_operation <= limit
