@@ -23,6 +23,8 @@ from target.harness.waiting import wait_until
 from tests.support.loop_device import AttachLoop
 from tests.support.pages import page
 from tests.support.pair_of_arrays import write_cdb
+from tests.support.quorum_sites import quorum_sites, send
+from tests.support.shims import GOOD, RESERVE_6
 from tests.system.systemd.machine import SOURCE, TIMEOUT_SECONDS, USER, Machine
 
 ARRAY, SHIM = "pairvol", "pairvol-shim"
@@ -310,6 +312,34 @@ async def test_shim_waits_for_the_array_and_relays_with_chap(machine: Machine, p
     await wait_until(lambda: machine.show(SHIM, "ActiveState") == "active", within=TIMEOUT_SECONDS)
     await assert_data(shim_port, CHAP, write=True)
     await assert_data(port, CHAP)
+
+
+async def test_printed_shim_command_starts_the_service_and_only_a_valid_new_token_restarts_it(
+    machine: Machine, port: int, tmp_path: Path
+) -> None:
+    async with quorum_sites(tmp_path) as lab:
+
+        async def read_setup(host_command: str) -> tuple[str, ChapCredentials]:
+            output = await lab.run(host_command)
+            (command,) = re.findall(r"^pairvol shim .*", output, re.MULTILINE)
+            (secret,) = re.findall(r"CHAP secret: (\S+)", output)
+            return f"sudo {command} --listen 127.0.0.1:{port}", ChapCredentials(HOST, Secret(secret.encode()))
+
+        first, _ = await read_setup(f"host add {HOST} --volume quorum --near paris")
+        machine.run(first, user=USER)
+        assert (machine.show(SHIM, "ActiveState"), machine.show(SHIM, "UnitFileState")) == ("active", "enabled")
+        assert machine.attempt("cat /etc/pairvol/shim.token", user=USER).returncode
+        pid = machine.show(SHIM, "MainPID")
+        machine.run(first, user=USER)
+        assert machine.show(SHIM, "MainPID") == pid
+
+        second, chap = await read_setup(f"host set {HOST} --new-secret")
+        machine.run(second, user=USER)
+        assert machine.show(SHIM, "MainPID") != pid
+        assert "refused the token" in refusal(machine, first)
+        machine.run(f"systemctl restart {SHIM}")
+        async with logged_in(port, chap) as session:
+            assert await send(session, RESERVE_6) == GOOD
 
 
 async def test_upgrade_keeps_the_service_running_and_removal_keeps_the_data(machine: Machine, port: int) -> None:
