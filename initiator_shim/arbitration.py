@@ -79,7 +79,7 @@ async def withdraw_claim(executor: CommandExecutor, nexus: ITNexus, lun: int, lo
     try:
         await send_pair_control(executor, lun, command, claim, WITHDRAW_TIMEOUT_SECONDS)
     except PairRefused as refused:
-        if not refused.is_unsupported:
+        if not (refused.is_unsupported or refused.is_lun_missing):  # in those cases, a retry cannot succeed
             return _withdraw_failed_decision(lost, refused)
     except SessionError as error:
         return _withdraw_failed_decision(lost, error)

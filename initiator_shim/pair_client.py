@@ -62,6 +62,11 @@ class PairRefused(SessionError):
         return str(self) if self.refusal is None else self.refusal.describe(sites)
 
     @property
+    def is_lun_missing(self) -> bool:
+        """Whether the LUN has no volume, or is hidden from this initiator."""
+        return self.sense is not None and self.sense.asc_ascq == AscAscq.LOGICAL_UNIT_NOT_SUPPORTED
+
+    @property
     def is_unsupported(self) -> bool:
         """Whether the logical unit lacks the pair-control commands, and so cannot be a quorum volume."""
         return self.sense is not None and (

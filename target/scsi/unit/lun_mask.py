@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+from storage_model.protocol.pair_cdb import name_shim
 from target.scsi.unit.logical_unit import LogicalUnit
 
 
@@ -73,7 +74,8 @@ NO_RULES = LunMask(role=Role.ANONYMOUS)
 class InitiatorLuns:
     """The LUNs that ``initiator`` may see at an array that has private LUNs, if its mask allows ``luns``.
 
-    ``owners`` has the only initiator that sees each private LUN. The masks do not apply to those LUNs.
+    ``owners`` has the only host that sees each private LUN. Its shim sees the LUN too, because it inspects every LUN
+    that the host reserves. The masks do not apply to those LUNs.
     """
 
     initiator: str
@@ -82,7 +84,8 @@ class InitiatorLuns:
 
     def __contains__(self, lun: Any) -> bool:
         if lun in self.owners:
-            return self.owners[lun] == self.initiator
+            owner = self.owners[lun]
+            return self.initiator == owner or self.initiator == name_shim(owner)
         return self.luns is None or lun in self.luns
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
@@ -64,6 +65,16 @@ async def test_host_reserves_the_quorum_disk_only_through_its_shim(lab: QuorumSi
     assert await send(relayed, RESERVE_6, lun=DATA_LUN) == GOOD
     assert await send(await node2.log_in(), RESERVE_6) == RESERVATION_CONFLICT
     assert lab.sites.paris.log.count("only through the host's shim") == 1
+
+
+async def test_host_reserves_an_exported_snapshot_through_its_shim(lab: QuorumSites) -> None:
+    node1 = await lab.add_host("node1", "berlin")
+    await lab.run("volume add data 8M")
+    await lab.run("snapshot create data monday")
+    await lab.run("snapshot export data monday --host node1")
+    session = await node1.log_in()
+    (export_lun,) = set(await report_luns(session, TIMEOUT_SECONDS)) - {QUORUM_LUN}
+    assert await send(session, RESERVE_6, lun=export_lun) == GOOD
 
 
 async def test_shim_neither_relays_nor_claims_for_another_host_at_its_address(lab: QuorumSites) -> None:

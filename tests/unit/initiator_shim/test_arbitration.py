@@ -246,6 +246,12 @@ async def test_failed_withdrawal_is_recorded_in_the_decision(answer: Answer) -> 
     assert not decision.has_won and not decision.is_withdrawn
 
 
+async def test_withdrawal_from_a_removed_lun_is_not_retried() -> None:
+    missing = check_condition(SenseData(0x5, 0x2500))
+    decision = await decide(ScriptedArray([missing], withdrawals=[missing]))
+    assert not decision.has_won and decision.is_withdrawn
+
+
 @pytest.mark.parametrize("gone_before", ["REPORT", "RESYNC"])
 async def test_aborted_reserve_is_withdrawn(gone_before: str) -> None:
     wanted = [True]
