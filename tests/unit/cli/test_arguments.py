@@ -11,7 +11,7 @@ from target.cli.table import NOUNS, REPLACEMENTS, WORDS, load_commands
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("staus", "unknown command 'staus': did you mean status? (pairvol has serve, shim, "),
+        ("staus", "unknown command 'staus': did you mean status? (pairvol has demo, serve, shim, "),
         ("pair slpit db", "unknown command 'pair slpit': did you mean split? (pairvol pair has split, resync, "),
         ("watch db", "unknown command 'watch'; use pairvol status --watch\n"),
         ("-a DIR rate db 1M", "unknown command 'rate'; use pairvol pair throttle\n"),

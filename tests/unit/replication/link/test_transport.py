@@ -107,7 +107,7 @@ NO_VERSION = (
     [
         (Hello("30097", "30095", ()), "array 30097 is at the other end, but array 30096 is the configured peer"),
         (Hello("30096", "30099", ()), "array 30096 expects array 30099, this is array 30095"),
-        (Hello("30096", "30095", (), (3, 6)), NO_VERSION.format([3, 6])),
+        (Hello("30096", "30095", (), (3, 99)), NO_VERSION.format([3, 99])),
         (Hello("30096", "30095", (), ()), NO_VERSION.format([])),
         (
             Hello("30096", "30095", (), required_features=("key",)),
