@@ -17,7 +17,7 @@ def explore(*arguments: str) -> "subprocess.CompletedProcess[str]":
 
 @pytest.mark.slow
 def test_summary_gives_statistics_and_names_incomplete_scopes() -> None:
-    run = explore("--scope", "start", "--scope", "again", "--states", "1500")
+    run = explore("--scope", "start", "--scope", "again", "--states", "3000")
     assert (run.returncode, run.stderr) == (0, "")
     cut, last = run.stdout.splitlines()[-2:]
     assert cut == "not complete to their bounds: start"
