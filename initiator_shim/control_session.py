@@ -10,7 +10,7 @@ from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.logical_units import read_relative_target_port, report_luns
 from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
-from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.initiator.transport import IscsiSession, RetryingSession
 from storage_model.errors import PairvolError
 from storage_model.options.address import Address
 from storage_model.volume import Buffer
@@ -85,7 +85,7 @@ class ControlSession:
             self._session.close()
 
     async def _open(self) -> None:
-        session = await IscsiSession.connect(
+        session = await RetryingSession.connect(
             self.array.host,
             self.array.port,
             self.target_name,

@@ -23,12 +23,13 @@ from storage_model.options.address import ISCSI_PORT, Address, split_address
 from storage_model.process.locations import short_socket_path
 from storage_model.standards.iscsi_codes import RESERVED_TAG
 from storage_model.standards.iscsi_stream import encode_pdu
-from storage_model.standards.scsi_task import TaskFunction
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import Buffer
 
 DEFAULT_INITIATOR_NAME = "iqn.2026-11.org.pairvol:initiator"
 DEFAULT_ISID = bytes.fromhex("800000000001")  # RFC 7143 §11.12.5: type 10b, "random"
 _MAX_REDIRECTS = 4
+_TASK_SET_FULL_RETRY_SECONDS = 0.05
 
 
 class IscsiSession:
@@ -227,6 +228,25 @@ class IscsiSession:
         deadline = self._machine.next_deadline()
         if deadline is not None:
             self._timer = self._loop.call_at(deadline, self._on_deadline)
+
+
+class RetryingSession(IscsiSession):
+    """A session that repeats a command after TASK SET FULL until its timeout, as the initiator of a host does.
+
+    The command was not executed (SAM-5 5.3.1). An array returns that status under load, and while a pair is added to
+    a logical unit or removed from it.
+    """
+
+    async def execute(
+        self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
+    ) -> ScsiOutcome:
+        deadline = self._loop.time() + timeout
+        while True:
+            outcome = await super().execute(lun, cdb, data_out, data_in_length, timeout)
+            timeout = deadline - self._loop.time() - _TASK_SET_FULL_RETRY_SECONDS
+            if outcome.status != ScsiStatus.TASK_SET_FULL or timeout < _TASK_SET_FULL_RETRY_SECONDS:
+                return outcome
+            await asyncio.sleep(_TASK_SET_FULL_RETRY_SECONDS)
 
 
 class _SessionProtocol(asyncio.Protocol):

@@ -24,7 +24,7 @@ from initiator_shim.initiator.session_errors import (
     SessionLost,
 )
 from initiator_shim.initiator.task import ScsiOutcome
-from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.initiator.transport import IscsiSession, RetryingSession
 from initiator_shim.management_client import run_command
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.address import Address, format_address
@@ -112,7 +112,7 @@ class _ArrayFailed(SessionError):
     """A session error whose message includes the array's address."""
 
 
-class AnonymousSession(IscsiSession):
+class AnonymousSession(RetryingSession):
     """A session without an account. If it lacks the administrator role, it tries the array's admin socket instead.
 
     The socket exists only on the array's machine, and its file mode decides who may use it.
@@ -146,7 +146,7 @@ class AnonymousSession(IscsiSession):
         assert self._transport is not None
         ends = [format_address(self._transport.get_extra_info(key)[:2]) for key in ("sockname", "peername")]
         state_dir = str((await run_command(self, ManagementRequest(FIND_ADMIN_SOCKET), timeout)).get("state_dir"))
-        local = await _log_in(IscsiSession, _find_admin_socket(state_dir, ""), Endpoint(state_dir), timeout)
+        local = await _log_in(RetryingSession, _find_admin_socket(state_dir, ""), Endpoint(state_dir), timeout)
         try:
             await run_command(local, ManagementRequest(FIND_ADMIN_SOCKET, {"connection": ends}), timeout)
             sys.stderr.write(f"pairvol: {Refusal.NOT_ADMIN.text}; using the admin socket in {state_dir}\n")
@@ -173,7 +173,7 @@ async def open_session(
     for endpoint in endpoints:
         is_url = "://" in endpoint.url
         unit = parse_unit_url(endpoint.url, flag) if is_url else _find_admin_socket(endpoint.url, flag)
-        kind = IscsiSession if chap or endpoint.site or not is_url else AnonymousSession
+        kind = RetryingSession if chap or endpoint.site or not is_url else AnonymousSession
         session = None
         try:
             session = await _log_in(kind, unit, replace(endpoint, chap=chap or endpoint.chap), args.timeout_seconds)

@@ -7,16 +7,18 @@ from pathlib import Path
 import aiomqtt
 import pytest
 
+from initiator_shim.control_session import ControlSession
 from scripts.harness.broker import start_broker
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
+from storage_model.options.address import ISCSI_PORT, split_address
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.array import served_volume
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
 from target.harness.waiting import wait_until
-from target.scsi.unit.task import ScsiTask
+from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 from target.volumes.file_volume import FileVolume
 from tests.support.array_reload import reload_array, started_array
 
@@ -84,6 +86,26 @@ async def test_command_gets_task_set_full_while_a_reload_adds_the_pair(
     assert await register(array) == ScsiStatus.GOOD
     with pytest.raises(UserError, match="pair p cannot change while hosts have reserved volume v0 or are registered"):
         await reload_array(array, config(tmp_path, 4, PAIR))
+
+
+async def test_shim_logs_in_while_a_reload_holds_the_first_lun(array: Array, monkeypatch: pytest.MonkeyPatch) -> None:
+    tasks = array.units[0].tasks
+    begin = array.server.begin
+    results: list[TaskResult] = []
+
+    def begin_and_reopen(task: ScsiTask) -> TaskResult:
+        results.append(begin(task))
+        tasks.open()
+        return results[-1]
+
+    monkeypatch.setattr(array.server, "begin", begin_and_reopen)
+    tasks.close()
+    address = split_address(array.portal.addresses[0], ISCSI_PORT)
+    session = ControlSession(address, array.config.iqn, NEXUS.initiator_name, bytes(6))
+    await session.start(must_connect=True)
+    await session.stop()
+    assert results[0] == TaskOutcome(ScsiStatus.TASK_SET_FULL)
+    assert session.luns == [0]
 
 
 async def test_pair_is_added_only_after_in_flight_writes_complete(
