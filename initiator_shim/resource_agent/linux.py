@@ -132,7 +132,8 @@ def check_unused(multipath_map: Path) -> None:
 def set_queueing(multipath_map: Path, *, is_enabled: bool) -> None:
     """Restore the map's ``no_path_retry`` setting, or make I/O without a usable path fail. Errors are only printed."""
     verb = "restorequeueing" if is_enabled else "disablequeueing"
-    subprocess.run(["/sbin/multipathd", verb, "map", multipath_map.name], check=False)  # noqa: S603
+    command = ["/sbin/multipathd", verb, "map", multipath_map.name]
+    subprocess.run(command, check=False)  # noqa: S603 - a fixed program, without a shell
 
 
 def _find_sysfs(device: Path) -> Path:

@@ -25,7 +25,7 @@ RENEWAL_INTERVAL_SECONDS = 1.0
 RENEWAL_TIMEOUT_SECONDS = 15.0
 """The time without a renewal after which a node gives up. It covers a restart of the shim, and is not a lease."""
 CHALLENGE_SECONDS = (5.0, 1.0, 2.0, 2.0)
-"""The pause before each RESERVE that follows the reset. The first leaves the LU to an owner at the same array."""
+"""The pause before each RESERVE that follows the reset. The first outlasts the owner's 4 s."""
 
 _RESERVE_6 = bytes((0x16, 0, 0, 0, 0, 0))
 _RELEASE_6 = bytes((0x17, 0, 0, 0, 0, 0))
@@ -86,7 +86,7 @@ def win(quorum: Disk) -> None:
 def defend(quorum: Disk) -> None:
     """Renew the quorum disk until that has failed for ``RENEWAL_TIMEOUT_SECONDS``, and then raise the last DiskError.
 
-    One conflict is not a loss: a challenger at the same array holds the reservation until its claim is refused.
+    One conflict is not a loss, because the shim also returns one if it cannot reach its array in time.
     """
     renewed = time.monotonic()
     while True:
