@@ -53,12 +53,8 @@ from target.scsi.unit.task_set import abort
 from target.scsi.unit.unit_attention import RESET_CONDITIONS
 
 _CDB_LENGTH: Final = 16
-_ALLOWED_WITH_STALE_LUN = (
-    OperationCode.INQUIRY,
-    OperationCode.REPORT_LUNS,
-    OperationCode.PAIR_CONTROL_IN,
-    OperationCode.PAIR_CONTROL_OUT,
-)
+_PAIR_CONTROL = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT)
+_ALLOWED_WITH_STALE_LUN = (OperationCode.INQUIRY, OperationCode.REPORT_LUNS, *_PAIR_CONTROL)
 """Commands allowed despite a stale LUN mapping: discovery, and the pair control that a shim sends for its hosts."""
 _READ_ROW, _WRITE_ROW = (row for row in COMMAND_ROWS if row.name in ("READ_16", "WRITE_16"))
 """The commands that stand for a fast-path batch in the admission check."""
@@ -524,7 +520,7 @@ class DeviceServer:
         elif function is TaskFunction.ABORT_TASK_SET:
             await _abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
         elif function is TaskFunction.CLEAR_TASK_SET:
-            for other in await _abort_and_wait(unit, unit.tasks.all()) - {nexus}:
+            for other in await _clear_task_set(unit) - {nexus}:
                 # With TAS 0, aborted tasks get no status, so other nexuses get a unit attention (SAM-5 5.6).
                 unit.unit_attentions.establish(AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, only=other)
         return TaskFunctionResponse.COMPLETE
@@ -554,7 +550,7 @@ class DeviceServer:
 
     async def reset(self, lu: LogicalUnit, condition: AscAscq) -> None:
         """Reset an LU at this array only. The SCSI-2 reservation is cleared after the aborted tasks have ended."""
-        await _abort_and_wait(lu, lu.tasks.all())
+        await _clear_task_set(lu)
         lu.reset(condition)
 
     def nexus_established(self, nexus: ITNexus, mask: LunMask | None = None) -> None:
@@ -682,9 +678,7 @@ class DeviceServer:
 
     async def drain(self, lu: LogicalUnit) -> None:
         """Wait until all commands currently in the task set of the LU have ended."""
-        ended = Event()
-        lu.tasks.call_when_ended(lu.tasks.all(), ended.set)
-        await ended.wait()
+        await _wait_until_ended(lu, lu.tasks.all())
 
     async def abort_all(self, lu: LogicalUnit) -> None:
         """Abort all commands currently in the task set of the LU, and wait until they have ended."""
@@ -694,8 +688,23 @@ class DeviceServer:
 async def _abort_and_wait(lu: LogicalUnit, tasks: list[ScsiTask]) -> set[ITNexus]:
     """Abort the tasks, wait until they have ended, and return their nexuses."""
     nexuses = abort(tasks)
-    if tasks:
-        ended = Event()
-        lu.tasks.call_when_ended(tasks, ended.set)
-        await ended.wait()
+    await _wait_until_ended(lu, tasks)
     return nexuses
+
+
+async def _clear_task_set(lu: LogicalUnit) -> set[ITNexus]:
+    """End the tasks of all nexuses, and return the nexuses whose tasks were aborted.
+
+    Pair control completes instead, unless an injected fault may hold it. An abort would not stop it, but only suppress
+    its status, so a challenger's reset would make the winner's shim time out and withdraw a claim that has committed.
+    """
+    tasks = lu.tasks.all()
+    nexuses = abort([task for task in tasks if task.faults or task.cdb[0] not in _PAIR_CONTROL])
+    await _wait_until_ended(lu, tasks)
+    return nexuses
+
+
+async def _wait_until_ended(lu: LogicalUnit, tasks: list[ScsiTask]) -> None:
+    ended = Event()
+    lu.tasks.call_when_ended(tasks, ended.set)
+    await ended.wait()

@@ -208,3 +208,21 @@ async def test_challenger_at_the_owners_site_cannot_make_a_renewal_fail(cluster:
         renewal = owner.reserve(random.uniform(0, _MAX_HEAD_START_SECONDS))
         assert list(await asyncio.gather(challenger.reserve(), renewal)) == [False, True]
     await cluster.check_only_owner(owner)
+
+
+async def test_reset_by_the_loser_does_not_abort_the_claim_of_the_winner(cluster: Cluster) -> None:
+    """The loser at the winner's array gets its conflict at once, and challenges while the arrays still vote."""
+
+    async def reserve_or_reset(node: Node) -> bool:
+        has_won = await node.reserve()
+        if not has_won:
+            await node.reset()
+        return has_won
+
+    for racers in islice(cycle((cluster.nodes[2:], cluster.nodes[:2])), RACES):
+        await cluster.until_armed()
+        results = await asyncio.gather(*map(reserve_or_reset, racers))
+        assert results.count(True) == 1
+        winner = racers[results.index(True)]
+        await cluster.check_only_owner(winner)
+        assert await send(winner.session, RELEASE_6) == ScsiStatus.GOOD
