@@ -37,11 +37,15 @@ def check_quorum_disk(view: VolumeView) -> Iterator[Finding]:
 
 
 def check_group_member(view: VolumeView) -> Iterator[Finding]:
-    """Yield a finding if the volume's primary is not with its quorum disk's. A win at that site would not move it."""
+    """Yield a finding if a win of the group's quorum disk would not bring the volume's primary to the winner."""
     disk = None if view.quorum_disk is None else view.quorum_disk.status
-    if disk is None or view.status is None or not view.is_replicating or view.status.is_won_by_claim:
+    if disk is None or view.status is None or view.status.pair_name == disk.pair_name:
         return
-    if {disk.role, view.status.role} == {PairRole.P_VOL, PairRole.S_VOL}:
+    if view.status.is_won_by_claim:
+        text = f"group {disk.group_name} has another quorum disk, {disk.volume_name}"
+        fix = Fix("To give it its own group", f"pairvol volume set {disk.volume_name} --group NEW_GROUP")
+        yield view.report(Kind.GROUP_DIVIDED, text, "the group's volumes follow the winner of neither", fix)
+    elif view.is_replicating and {disk.role, view.status.role} == {PairRole.P_VOL, PairRole.S_VOL}:
         site = disk.site_of("p")
         text = f"the primary is not at {site}, which has that of the quorum disk {disk.volume_name}"
         fix = Fix("To move it", f"pairvol pair swap {view.status.selector} --to {disk.argument_of('p')}")

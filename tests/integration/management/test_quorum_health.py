@@ -101,6 +101,14 @@ async def test_health_shows_the_owner_and_each_missing_shim(cluster: QuorumSites
     assert (disk["owner"], disk["owner_site"]) == (host.iqn, "paris")
 
 
+async def test_second_quorum_disk_in_a_group_is_reported(cluster: QuorumSites) -> None:
+    group = (await cluster.sites.berlin.status(QUORUM_LUN)).group_name
+    await cluster.run(f"volume add second 1M --active-passive --quorum --group {group}")
+    await until_health(cluster, "berlin", "(?s)^AT RISK: .*another quorum disk.*pairvol volume set second --group")
+    await cluster.run("volume set second --group other --force")
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+
 @pytest.mark.slow
 async def test_advice_repairs_each_state_in_which_no_host_could_continue(cluster: QuorumSites) -> None:
     await cluster.run("cci pairsplit -S -d quorum")
