@@ -166,10 +166,12 @@ def _describe_owner(status: PairStatus) -> str:
 
 
 def _refusal_hint(refused: PairRefused, status: PairStatus) -> str:
-    """Return advice for the log if the array rejected a claim because the pair is in PAIR; otherwise "".
+    """Return advice for the log if the array rejected a claim because the pair is in PAIR or PSUE; otherwise "".
 
-    In PAIR, no other host can win the quorum volume until it is armed.
+    In PAIR, no other host can win the quorum volume until it is armed. PSUE can need a takeover instead of a resync.
     """
+    if refused.refusal is Refusal.SUSPENDED_BY_ERROR:
+        return "; for the cause and the fix, run pairvol health at the array"
     if refused.refusal is not Refusal.MIRRORING:
         return ""
     if status.owner is None:

@@ -280,3 +280,9 @@ async def test_decision_is_described_with_epoch_and_reason() -> None:
     )
     passed = await decide(ScriptedArray([status(flags=StatusFlag.NONE)]))
     assert "passed through" in describe_decision(passed, HOST, LUN)
+
+
+async def test_refusal_after_a_site_loss_refers_to_health() -> None:
+    suspended = status(state=PairState.PSUE, owner=OTHER)
+    lost = await decide(ScriptedArray([suspended], verbs=[refused(Refusal.SUSPENDED_BY_ERROR)]))
+    assert lost.reason.endswith("run pairvol health at the array")
