@@ -97,9 +97,9 @@ class QuorumDiskScenario:
         await self._sites.wait_for_state(DATA, PairState.PAIR, is_detail=True)
         application = Application(owner.name, owner.data, self._records)
 
-        await transcript.begin_step("The owner arms the quorum disk for the next race", figure=10, is_detail=True)
+        await transcript.begin_step("The owner arms the quorum disk for the next race", figure=10)
         await owner.quorum.split()
-        await self._check_owner(owner, PairState.PSUS, is_detail=True)
+        await self._check_owner(owner, PairState.PSUS)
 
         await transcript.begin_step("The owner runs the application, and the other host stands by", figure=11)
         await application.wait_for_progress()
