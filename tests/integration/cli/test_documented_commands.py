@@ -2,20 +2,24 @@
 
 Ports and directories are replaced by unused ones. Arrays and shims run in the background until the page starts other
 servers. Output is compared line by line, ignoring numbers and spacing; a line ``…`` stands for omitted output.
+
+The prompts ``berlin$`` and ``paris$`` stand for two sites from ``init`` and ``join``. Any other name is that of a host.
 """
 
 import asyncio
 import os
 import re
+import shlex
 import shutil
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 
+from scripts.harness.managed_sites import ManagedSites
 from target.harness.processes import ChildProcess, end_all, free_port
 from target.harness.waiting import wait_until
 from tests.support.pages import ROOT, Block, Page, masked, page, pages
@@ -26,7 +30,6 @@ COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
     "scripts/README.md": 1,
-    "target/docs/quorum-disk.md": 1,
     "target/docs/volumes.md": 1,
     "tests/README.md": 1,
 }
@@ -51,6 +54,9 @@ _SYSTEM_PAGES = (
 _INSTALL_COMMAND = "pip install ."
 """Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
 _SERVER = re.compile(r"pairvol (serve|shim) ")
+_PROMPT = re.compile(r"^(\w*)\$ ", re.MULTILINE)
+_SITES = ("berlin", "paris")
+_ADDED_HOST = re.compile(r"host \S+:(\w+)")
 _FILE = re.compile(r"# (\w+\.py)\n")
 _PORT = re.compile(r"\b(32[67]\d|1883|8080)\b")
 _LAUNCHER = re.compile(r"\bscripts/([a-z-]+)(?= |$)", re.MULTILINE)
@@ -83,6 +89,9 @@ class Reader:
 
     directory: Path
     require_tool: Callable[[str], str]
+    cleanup: AsyncExitStack
+    sites: ManagedSites | None = None
+    host_instructions: dict[str, str] = field(default_factory=dict)
     ports: dict[str, str] = field(default_factory=dict)
     servers: dict[str, ChildProcess] = field(default_factory=dict)
     stopped: set[str] = field(default_factory=set)
@@ -107,14 +116,36 @@ class Reader:
             await self.servers.pop(command).end()
             self.stopped.add(command)
         if block.language == "console":
-            for part in re.split(r"^\$ ", block.text, flags=re.MULTILINE)[1:]:
+            parts = _PROMPT.split(block.text)
+            for machine, part in zip(parts[1::2], parts[2::2], strict=True):
                 command, _, shown = part.partition("\n")
-                if command != _INSTALL_COMMAND:
+                if machine in _SITES:
+                    self.compare(shown, await self.run_at_site(machine, command))
+                elif machine:
+                    self.compare(shown, await self.start_shim(machine, command))
+                elif command != _INSTALL_COMMAND:
                     self.compare(shown, await self.run(command))
         elif block.language == "python":
             await self.run_python(self.here(block.text))
         else:
             await self.run(block.text)
+
+    async def run_at_site(self, site: str, command: str) -> str:
+        """Run a ``pairvol`` command that must succeed, and return its output. The first call sets up both sites."""
+        if self.sites is None:
+            self.sites = await self.cleanup.enter_async_context(ManagedSites(self.directory, has_witness=False))
+        result = await self.sites.cli(site, *shlex.split(command.removeprefix("pairvol ")))
+        assert result.status == 0, f"{command}\n{result.output}{result.error}"
+        if added := _ADDED_HOST.match(result.output):
+            self.host_instructions[added[1]] = result.output
+        return result.output
+
+    async def start_shim(self, host: str, command: str) -> str:
+        """Run ``command`` with the TOKEN that ``host add`` has printed, but without systemd and on a free port."""
+        pattern = re.escape(command).replace("TOKEN", r"\w+")
+        printed = re.search(f"^{pattern}$", self.host_instructions[host], re.MULTILINE)
+        assert printed is not None, f"host add did not print {command!r} for {host}"
+        return await self.serve(printed[0].replace("--systemd", "--listen 127.0.0.1:0"))
 
     async def run_python(self, text: str) -> None:
         """Run a Python block. If its first line names a file, save it there, and run it with pytest if it has tests."""
@@ -190,11 +221,12 @@ class Reader:
 
 @asynccontextmanager
 async def reader(directory: Path, require_tool: Callable[[str], str]) -> AsyncIterator[Reader]:
-    one = Reader(directory, require_tool)
-    try:
-        yield one
-    finally:
-        await one.end_servers()
+    async with AsyncExitStack() as cleanup:
+        one = Reader(directory, require_tool, cleanup)
+        try:
+            yield one
+        finally:
+            await one.end_servers()
 
 
 @pytest.mark.slow
