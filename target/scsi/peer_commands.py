@@ -188,6 +188,9 @@ class ActiveNexuses:
     def is_draining(self, nexus: ITNexus) -> bool:
         return self.is_active(nexus) and not self._server.is_logged_in(nexus)
 
+    def bypasses_shim(self, nexus: ITNexus) -> bool:
+        return self._server.bypasses_shim(nexus)
+
     def reserve_for(self, nexus: ITNexus) -> None:
         """Try to give ``nexus`` the SCSI-2 reservation, because it has inherited the ownership of a quorum volume.
 

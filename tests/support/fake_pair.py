@@ -30,6 +30,9 @@ class FakePair:
     async def confirm_rejection(self) -> None:
         pass
 
+    def is_acting_owner(self, nexus: Any) -> bool:
+        return False
+
     def access_status(self, nexus: Any, *, writes: bool) -> ScsiStatus:
         return ScsiStatus.GOOD
 

@@ -324,6 +324,10 @@ class PairControl:
         if nexus == self.replica.owner.current:
             self.quorum_owner.arming.challenge()
 
+    def is_acting_owner(self, nexus: ITNexus) -> bool:
+        """Return True if ``nexus`` is the one session that acts for the owner of an active/passive quorum disk."""
+        return self.quorum_owner.is_acting_owner(nexus)
+
     async def withdraw(self, nexus: ITNexus) -> None:
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out."""
         await self.quorum_owner.withdraw(nexus)

@@ -55,6 +55,11 @@ class QuorumOwner:
         await replica.save_withdrawn()  # a stale withdrawal on disk would revoke the ownership after a restart
         return epoch
 
+    def is_acting_owner(self, nexus: ITNexus) -> bool:
+        """Return True if ``nexus`` is the one session that acts for the owner, or succeeds its ended session now."""
+        name = self._replica.owner.resolve(nexus)
+        return name is not None and self._is_owner(name)
+
     async def on_released(self, nexus: ITNexus) -> None:
         """Handle a successful SCSI RELEASE from ``nexus`` by ending its ownership of the quorum volume.
 

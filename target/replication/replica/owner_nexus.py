@@ -28,6 +28,10 @@ class UnitNexuses(Protocol):
         """Return True if the session of ``nexus`` has closed but commands from it are still in flight."""
         ...
 
+    def bypasses_shim(self, nexus: ITNexus) -> bool:
+        """Return True if the host of ``nexus`` has its own shim, which does not relay this session."""
+        ...
+
     def reserve_for(self, nexus: ITNexus) -> None:
         """Reserve the logical unit for ``nexus`` as a RESERVE would, unless it is already reserved."""
         ...
@@ -98,8 +102,11 @@ class OwnerNexus:
     def write_status(self, nexus: ITNexus) -> ScsiStatus:
         """Return GOOD if ``nexus`` may write as the owner, and otherwise BUSY or RESERVATION CONFLICT.
 
-        A nexus that inherits ownership through a write also gets the reservation that its predecessor held.
+        A nexus that inherits ownership through a write also gets the reservation that its predecessor held. A session
+        that bypasses the shim never acts for the owner, because it could not renew, and would exclude one that can.
         """
+        if self._nexuses.bypasses_shim(nexus):
+            return ScsiStatus.RESERVATION_CONFLICT
         current = self.current
         if nexus == current:
             return _GOOD

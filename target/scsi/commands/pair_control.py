@@ -160,9 +160,9 @@ def _authorize_split_by_owner(context: CommandContext, command: PairControlOut) 
     nexus = context.task.nexus
     if pair is None or pair.replicates_reserve or context.server.bypasses_shim(nexus):
         raise _map_refusal(Refusal.NOT_ADMIN)
-    status = pair.status()
-    if not status.is_owned_here_by(nexus.initiator_name):
+    if not pair.is_acting_owner(nexus):
         raise _map_refusal(Refusal.NOT_ADMIN)
+    status = pair.status()
     if command.expected_epoch not in (0, status.epoch):
         raise _map_refusal(Refusal.EPOCH_CHANGED)
     if status.state is PairState.COPY:

@@ -256,6 +256,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Challenge the owner of the quorum volume if ``nexus``, whose last command has ended, was its session."""
         ...
 
+    def is_acting_owner(self, nexus: ITNexus) -> bool:
+        """Return True if ``nexus`` is the one session that acts for the owner of an active/passive quorum disk."""
+        ...
+
     async def withdraw(self, nexus: ITNexus) -> None:
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its host's RESERVE lost or timed out."""
         ...

@@ -14,6 +14,7 @@ from initiator_shim.pair_client import PairRefused, send_pair_control
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim, name_shim
+from tests.support.pair_of_arrays import BLOCK, write_cdb
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import GOOD, RELEASE_6, RESERVATION_CONFLICT, RESERVE_6, RESERVE_10
 
@@ -67,6 +68,17 @@ async def test_host_reserves_the_quorum_disk_only_through_its_shim(lab: QuorumSi
     assert lab.sites.paris.log.count("only through the host's shim") == 1
 
 
+@pytest.mark.slow
+async def test_write_that_bypasses_the_shim_does_not_inherit_the_ownership(lab: QuorumSites) -> None:
+    node1 = await lab.add_host("node1", "berlin")
+    first = await node1.log_in()
+    assert await send(first, RESERVE_6) == GOOD
+    first.close()
+    await lab.run("pair wait quorum split")  # armed, so the array has seen the end of the session
+    assert await send(await node1.log_in(lab.sites.berlin), write_cdb(0, 1), bytes(BLOCK)) == RESERVATION_CONFLICT
+    assert await send(await node1.log_in(), write_cdb(0, 1), bytes(BLOCK)) == GOOD
+
+
 async def test_host_reserves_an_exported_snapshot_through_its_shim(lab: QuorumSites) -> None:
     node1 = await lab.add_host("node1", "berlin")
     await lab.run("volume add data 8M")
@@ -103,6 +115,7 @@ async def test_only_the_owner_may_split_and_only_the_quorum_disk(lab: QuorumSite
 
     split = PairControlOut(PairOut.SPLIT)
     await assert_not_permitted(rival, split)
+    await assert_not_permitted(await node1.log_in(), split)  # the same name, but not the owner's session
     await assert_not_permitted(await node1.log_in(lab.sites.berlin), split)
     await assert_not_permitted(owner, PairControlOut(PairOut.DELETE))
     for option in (PairOption.GROUP, PairOption.S_VOL_WRITABLE):
