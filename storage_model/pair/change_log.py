@@ -44,7 +44,7 @@ def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]
     if epoch.arbiter and record.state is PairState.PAIR:
         arbiter = "primary" if is_p_vol_arbiter(epoch.arbiter) else "witness"
     return {
-        "": record.state.label,
+        "": record.state.label if record.visible_state is record.state else "armed",
         "role": state.role.label,
         "data": state.data.name,
         "owner": "none" if epoch.owner is None else epoch.owner.describe(identity.sites),
@@ -80,7 +80,9 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
     if new.state is PairState.PSUE and (before.state is PairState.PAIR or is_handover(old, new)):
         return f"handover to {sites.of(new.p_serial)}, because its peer is stopping or has a failed disk"
     if new.state is PairState.PSUS:
-        return "the quorum disk was armed" if new.should_arm else "the pair was split"
+        return "the pair was split"
+    if new.should_arm and not old.should_arm:
+        return "the quorum disk was armed"
     if new.state is PairState.PAIR and new.p_serial != old.p_serial:
         return f"planned takeover by {sites.of(new.p_serial)}"
     if new.state is not PairState.PAIR or new.arbiter == old.arbiter:

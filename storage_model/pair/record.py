@@ -67,7 +67,7 @@ class PairEpoch(Stored, frozen=True):
     s_vol_writable: bool = required(False)
     owner: Owner | None = required(None)
     should_arm: bool = required(False)
-    """True if the quorum pair is split whenever it is in sync, so that hosts can race for it. A win clears it."""
+    """True if the quorum disk is armed whenever it is in sync, so that hosts can race for it. A win clears it."""
     superseded: str = ""
     """The serial number of the array whose peer has taken over, or "" if there was no takeover.
 
@@ -247,6 +247,15 @@ class PairRecord(Stored, frozen=True):
             return committed
         should_arm = committed.should_arm or pending.should_arm
         return replace(committed, wwid=pending.wwid or committed.wwid, should_arm=should_arm)
+
+    @property
+    def visible_state(self) -> PairState:
+        """The state that hosts and operators see, and by which Figure 4 decides a split or a resync.
+
+        A quorum disk that has armed itself shows PSUS, so that one claim can win. It stays in PAIR for all other
+        purposes, so its writes are mirrored, a fault suspends it, and its fence level applies.
+        """
+        return PairState.PSUS if self.state is PairState.PAIR and self.committed.should_arm else self.state
 
     @property
     def has_unshared_wwid(self) -> bool:

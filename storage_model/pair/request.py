@@ -45,7 +45,7 @@ class PairRequest(Stored, frozen=True):
     s_vol_written: bool = False
     """True if the requesting S-VOL has accepted writes of its own since the split."""
     force: bool = False
-    """True if the operator accepts that acknowledged writes are discarded."""
+    """True if the operator accepts that acknowledged writes are discarded. A SPLIT also stops an armed mirror."""
     group: bool = False
     """True if the request applies to all pairs of the consistency group."""
     is_repair: bool = False
@@ -57,13 +57,13 @@ class PairRequest(Stored, frozen=True):
     images: tuple[int, ...] = ()
     """The resync images that a TAKEOVER restores. The array that takes over fills them in."""
     should_arm: bool = False
-    """True for the CREATE of a quorum disk that arms itself, and for the SPLIT with which it does."""
+    """True for the CREATE of a quorum disk that arms itself, and for the SPLIT that arms it but keeps it in PAIR."""
 
 
 def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch | None) -> bool:
     """Return True if ``request`` is a repeated RESERVE by the quorum volume's owner that can succeed without a commit.
 
-    In COPY, PAIR and PSUE, no other host can win the volume, so the owner gets GOOD at once. In PSUS (split), a host at
+    In COPY, PAIR and PSUE, no other host can win the volume, so the owner gets GOOD at once. In PSUS (armed), a host at
     the other site could win it, so the owner must compete like any other host, by committing a new epoch.
 
     ``coming`` is the next epoch, if one is in doubt or being saved. It then replaces the test of the pair state: the
@@ -75,7 +75,7 @@ def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch 
         return False
     if coming is not None:
         return coming.is_owned_by(request.serial, request.claim) and not coming.should_arm
-    return record.state is not PairState.PSUS
+    return record.visible_state is not PairState.PSUS
 
 
 def next_epoch(
@@ -272,6 +272,8 @@ def _p_vol_lacks_data(record: PairRecord) -> bool:
 
 
 def _split_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) -> PairEpoch:
+    if request.should_arm:
+        return replace(base, state=record.state)
     if _p_vol_lacks_data(record):
         # After a split, the P-VOL could no longer fetch the regions that it lacks.
         raise PairRefused(Refusal.COPYING)
@@ -341,7 +343,7 @@ def make_takeover_epoch(
     writes, unless ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both
     arrays would otherwise continue on old data without an error. A replica that only may be stale is accepted and keeps
     the WWID; with ``request.force``, it is treated as stale. A replica whose image is among ``request.images`` is
-    accepted too, and gets a new WWID. For an exception, see :func:`_hands_armed_disk_to_rival`.
+    accepted too, and gets a new WWID. For an exception, see :func:`_hands_split_disk_to_rival`.
     """
     committed = record.basis
     if committed.empty_at == request.serial:
@@ -353,7 +355,7 @@ def make_takeover_epoch(
     is_up_to_date = is_up_to_date and not restores
     if not (is_up_to_date or restores or request.force):
         raise PairRefused(Refusal.STALE)
-    keeps_wwid = is_up_to_date or (not restores and _hands_armed_disk_to_rival(record, request))
+    keeps_wwid = is_up_to_date or (not restores and _hands_split_disk_to_rival(record, request))
     number = next_unused_epoch(record)
     return PairEpoch(
         number,
@@ -373,8 +375,8 @@ def make_takeover_epoch(
     )
 
 
-def _hands_armed_disk_to_rival(record: PairRecord, request: PairRequest) -> bool:
-    """Return True if a takeover replaces the owner of an armed quorum disk, and loses only that owner's writes.
+def _hands_split_disk_to_rival(record: PairRecord, request: PairRequest) -> bool:
+    """Return True if a takeover replaces the owner of a split quorum disk, and loses only that owner's writes.
 
     The disk keeps its WWID, so that the new owner can use it without a rescan. The only host that could continue on
     old data is the former owner, whose writes now conflict.
@@ -404,6 +406,8 @@ def proposed_epochs(
     values = {}
     for name in lock_order(records):
         record, pair_request = records[name], request
+        if request.verb in _RESYNC_VERBS or (request.verb is PairVerb.SPLIT and not request.force):
+            record = replace(record, state=record.visible_state)
         if name != addressed:
             if _is_skipped(record, request):
                 continue

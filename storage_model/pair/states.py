@@ -247,11 +247,11 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.DELETE): _SMPL,
     ((_S, _PSUS), PairVerb.DELETE): _SMPL,
     ((_S, _PSUE), PairVerb.DELETE): _SMPL,
-    # RELEASE by the owner arms the pair (PSUS). In PAIR, Figure 4 would reject every later RESERVE, so no host could
-    # win again. Unequal replicas are armed after their copy. The owner is always at the P-VOL's array.
+    # RELEASE by the owner keeps the state, and arms the disk as soon as it is in sync (PairRecord.visible_state).
+    # Otherwise Figure 4 would reject every later RESERVE. The owner is always at the P-VOL's array.
     (_SMPL, PairVerb.RELEASE): Refusal.NOT_PAIRED,
     ((_P, _COPY), PairVerb.RELEASE): (_P, _COPY),
-    ((_P, _PAIR), PairVerb.RELEASE): (_P, _PSUS),
+    ((_P, _PAIR), PairVerb.RELEASE): (_P, _PAIR),
     ((_P, _PSUS), PairVerb.RELEASE): (_P, _PSUS),
     ((_P, _PSUE), PairVerb.RELEASE): (_P, _PSUE),
     ((_S, _COPY), PairVerb.RELEASE): Refusal.IS_S_VOL,

@@ -271,7 +271,7 @@ class PairStatus:
 
     @property
     def is_armed(self) -> bool:
-        """True for an active/passive quorum disk that is split, which is its normal state."""
+        """True for an active/passive quorum disk that the next claim wins: it has armed itself, or was split."""
         return self.state is PairState.PSUS and self.is_won_by_claim
 
     @property

@@ -14,6 +14,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from storage_model.protocol.pair_status import ARMED
 from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
@@ -94,10 +95,14 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
         notes=tuple(notes),
         is_aborted=request.abort,
         restored_bytes=restored_bytes,
-        pairs={each.replica.identity.name: each.replica.state.label for each in pairs.controls},
+        pairs={each.replica.identity.name: _name_state(each) for each in pairs.controls},
         wwids=_read_wwids(context, volumes),
         old_wwids=old_wwids,
     )
+
+
+def _name_state(control: PairControl) -> str:
+    return ARMED if control.status().is_armed else control.replica.state.label
 
 
 def _read_wwids(context: Context, names: Sequence[str]) -> dict[str, str]:
@@ -278,7 +283,7 @@ async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
 
     def is_settled(replica: Replica) -> bool:
         is_resynced = replica.record.pending_restore is None and not replica.record.rolled_back
-        return is_resynced and build_pair_status(replica).is_settled and not replica.awaits_arming
+        return is_resynced and build_pair_status(replica).is_settled
 
     wait = Wait(context)
     while not all(map(is_settled, replicas)):

@@ -343,14 +343,8 @@ INVOCATIONS = [
             f"snapshot restore db {name}",
             prepare=_take_snapshots,
             expect=_expect_restore(name),
-            kinds=kinds,
-            sites=sites,
         )
         for age, name in (("oldest", "old"), ("newest", "new"))
-        for kinds, sites in (
-            (frozenset(Kind) - {Kind.QUORUM}, ("berlin", "paris")),
-            (frozenset({Kind.QUORUM}), ("berlin",)),  # the S-VOL of an armed quorum disk is stale
-        )
     ),
     Invocation(
         "snapshot-export",

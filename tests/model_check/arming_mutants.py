@@ -72,13 +72,14 @@ def _end_challenge_in_copy(self: Arming) -> None:
 def _arms_in_copy() -> Patches:
     def is_due(self: Arming) -> bool:
         replica = self._replica
-        return self._has_expired and replica.is_leader and replica.is_connected and replica.state in MIRRORED_STATES
+        is_wanted = self._has_expired and not replica.record.committed.should_arm
+        return is_wanted and replica.is_leader and replica.is_connected and replica.state in MIRRORED_STATES
 
     return [(Arming, "is_due", property(is_due))]
 
 
-def _arms_the_group() -> Patches:
-    return [(arming, "PairRequest", lambda *fields, **named: replace(PairRequest(*fields, **named), group=True))]
+def _arming_splits() -> Patches:
+    return [(pair_request, "_split_epoch", lambda base, record, request: base)]
 
 
 def _split_is_unconditional() -> Patches:
@@ -125,7 +126,7 @@ ARMING = tuple(
         ("resync-ends-challenge", "a link loss and its resync cancel the timer", "cut",
          _before("update", _end_challenge_in_copy)),
         ("armed-in-copy", "the disk is armed while its replicas differ", "cut", _arms_in_copy),
-        ("group-armed", "arming also splits the data volumes", "group", _arms_the_group),
+        ("armed-not-mirrored", "arming stops the mirroring of the disk", "resets", _arming_splits),
         ("split-ignores-renewal", "a split that is not prepared yet continues after a renewal", "defence",
          _split_is_unconditional),
         ("renewal-ignores-split", "a renewal gets GOOD while the split commits", "defence", _renews_during_the_split),

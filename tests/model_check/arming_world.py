@@ -1,4 +1,4 @@
-"""The system model and the invariants A1 to A5 for an active/passive quorum disk that arms itself.
+"""The system model and the invariants A1 to A6 for an active/passive quorum disk that arms itself.
 
 The rules are restated from the outside, as the time since a *cause*: a reset, a restart, or the end of the owner's
 session. A cause at the S-VOL's array takes an unknown time to reach the leader, so that time has two bounds.
@@ -144,13 +144,15 @@ class ArmingWorld(World):
         view = self.view(after, site)
         old = self._arming(before, site).latest
         new = self._arming(after, site).latest
-        if any(record.state is PairState.PSUS for record in view.records[1:]):
+        if any(record.visible_state is PairState.PSUS for record in view.records[1:]):
             raise InvariantViolated("A4: a data volume is split")
-        if view.role is not PairRole.P_VOL or new.epoch <= old.epoch or new.state is not PairState.PSUS:
+        if new.state is PairState.PSUS and old.state is not PairState.PSUS:
+            raise InvariantViolated("A6: the disk stops mirroring without a fault or an operator's split")
+        if view.role is not PairRole.P_VOL or new.epoch <= old.epoch or not new.should_arm or new.owner is None:
             return
         if view.records[0].state is PairState.COPY:
             raise InvariantViolated("A4: the disk is armed before its replicas are equal")
-        if new.owner is not None and after.beyond.at_most != DEFENCE_TICKS:
+        if after.beyond.at_most != DEFENCE_TICKS:
             raise InvariantViolated("A3: the disk is armed although no challenge of its owner has expired")
 
     def _check_answer(self, before: State, after: State, site: int, output: Output) -> None:
@@ -160,12 +162,12 @@ class ArmingWorld(World):
         if is_owner and output.data[1] == ScsiStatus.RESERVATION_CONFLICT:
             raise InvariantViolated(f"A5: the owner's {output.what} got RESERVATION CONFLICT")
         latest = self._arming(after, site).latest
-        is_armed = latest.state is PairState.PSUS and latest.owner is not None
+        is_armed = latest.should_arm and latest.owner is not None
         if is_armed and (output.what, output.data[1]) == ("RESYNC", ScsiStatus.GOOD):
             raise InvariantViolated("A3: a renewal got GOOD, but the disk is armed")
 
     def _check_armed(self, state: State) -> None:
-        is_in_sync = self.view(state, 0).records[0].state is PairState.PAIR
+        is_in_sync = self.view(state, 0).records[0].visible_state is PairState.PAIR
         if is_in_sync and self._owner(state) is None:
             raise InvariantViolated("A1: the disk has no owner and is in sync, but is not armed")
         if state.beyond.at_least != DEFENCE_TICKS:

@@ -26,6 +26,7 @@ CHECKED = {
     "A3": "a disk with an owner is armed no earlier, and not after a win or a renewal",
     "A4": "arming needs equal replicas, and splits no data volume",
     "A5": "the owner can renew and write until another host wins",
+    "A6": "a disk that has armed itself keeps mirroring, so I4 holds for its writes",
     "S1": "at most one array of a stretched pair is standalone",
     "S2": "reads and writes of a stretched pair are linearizable",
     "S3": "after a single fault, one array of a stretched pair takes over",

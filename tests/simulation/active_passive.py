@@ -36,7 +36,8 @@ _HOSTS = (("host-a", "array-a"), ("host-b", "array-b"), ("host-c", "array-b"))
 def _is_settled(replica: Replica) -> bool:
     """Return True in PAIR, unless a quorum disk lacks a live owner. That must be armed, with equal replicas."""
     if replica.record.committed.should_arm or replica.owner.is_logged_out:
-        return replica.state is PairState.PSUS and replica.record.was_in_sync and not replica.has_unsynced_data
+        record = replica.record
+        return record.visible_state is PairState.PSUS and record.was_in_sync and not replica.has_unsynced_data
     return replica.state is PairState.PAIR
 
 

@@ -20,6 +20,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Si
 from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
 from target.replication.data_path.host_access import AccessCase, classify_access
+from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.replication.resync.images import describe_inconsistency
 
@@ -63,7 +64,7 @@ class RestoredPairs:
         deadline = clock() + SETTLE_SECONDS
         while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
             replica, problem = control.replica, ""
-            if not any(each.replica.state is PairState.COPY or each.replica.awaits_arming for each in self.controls):
+            if not any(each.replica.state is PairState.COPY for each in self.controls):
                 _check_usable(replica, can_swap=self._is_whole_group)
                 verb = PairVerb.SPLIT if replica.role is PairRole.P_VOL else PairVerb.SWAP_RESYNC
                 states = {each.replica.state for each in self.controls}
@@ -82,7 +83,9 @@ class RestoredPairs:
 
     async def _request(self, control: PairControl, verb: PairVerb, *, as_group: bool) -> None:
         epoch = control.replica.record.committed.epoch
-        await control.request(PairRequest(verb, control.serial, epoch, group=as_group and self._is_whole_group))
+        is_group = as_group and self._is_whole_group
+        is_forced = verb is PairVerb.SPLIT  # an armed quorum disk must stop mirroring too
+        await control.request(PairRequest(verb, control.serial, epoch, force=is_forced, group=is_group))
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
@@ -260,8 +263,8 @@ def check_snapshot_point(replicas: Sequence[Replica]) -> None:
                 f"the replica of pair {replica.identity.name} at this site is inconsistent: {reason}",
                 fix="wait until it is in sync, or take the snapshot at the other site with --site",
             )
-    # Arming splits a quorum disk without its group, and no data volume depends on the order of its writes.
-    replicas = [each for each in replicas if not (each.identity.is_won_by_claim and each.state is PairState.PSUS)]
+    # A quorum disk is armed without its group, and no data volume depends on the order of its writes.
+    replicas = [each for each in replicas if not build_pair_status(each).is_armed]
     if first := next(filter(is_left_behind, replicas), None):
         for other in replicas:
             if other is not first and not (is_left_behind(other) and was_suspended_with(first.record, other.record)):

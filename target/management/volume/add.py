@@ -710,7 +710,7 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
             state = ARMED if control.status().is_armed else replica.state.label
             return replace(result, state=state, is_protected=is_protected, warning=warning)
         text = f"waiting: {replica.protection.describe(replica.sites.peer)}"
-        if replica.state is not PairState.PAIR or replica.awaits_arming:
+        if replica.state is not PairState.PAIR:
             text = build_pair_status(replica).state_name
         await wait.pause(text, has_advanced=is_copying)
 

@@ -414,7 +414,7 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
         control = _require_control(context, name)
         status, is_copying = build_pair_status(control.replica), control.replica.state is PairState.COPY
         if not is_copying:
-            is_done = status.state in (PairState.PAIR, PairState.PSUS) and not control.replica.awaits_arming
+            is_done = status.state in (PairState.PAIR, PairState.PSUS)
             if is_done and not control.replica.record.rolled_back:
                 return control
             if wait.idle_seconds > SETTLE_SECONDS:

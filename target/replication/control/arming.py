@@ -1,8 +1,8 @@
 """Automatic arming of an active/passive quorum disk, so that its cluster needs only RESERVE, RELEASE and resets. [C]
 
-A claim can win only in PSUS (Figure 4). The pair's leader therefore splits the pair as soon as it is in PAIR, if the
-disk has no owner (``PairEpoch.should_arm``) or if a challenge of its owner has expired. The challenge/defence protocol
-is that of Microsoft Cluster Server:
+A claim can win only in PSUS (Figure 4). A pair in PAIR shows that state, but keeps mirroring, if its epoch has
+``should_arm`` (``PairRecord.visible_state``). The epochs of a disk without an owner have that flag. With an owner, the
+leader commits it if a challenge has expired. The challenge/defence protocol is that of Microsoft Cluster Server:
 
 1. A reset, the end of the owner's session or the start of an array *challenges* the owner of the current epoch. The
    S-VOL's array forwards its challenge to the leader, at once or after the next handshake.
@@ -33,7 +33,7 @@ log = logging.getLogger("pairvol.pair")
 
 
 class Arming:
-    """The challenge of one quorum disk's owner, and the split that arms the disk. It is idle for other pairs."""
+    """The challenge of one quorum disk's owner, and the request that arms the disk. It is idle for other pairs."""
 
     def __init__(self, pair: Pair, requests: Requests) -> None:
         self._replica = pair.replica
@@ -52,7 +52,7 @@ class Arming:
     def is_due(self) -> bool:
         """True if this array must arm the disk now."""
         replica = self._replica
-        is_wanted = self._has_expired or replica.record.committed.should_arm
+        is_wanted = self._has_expired and not replica.record.committed.should_arm
         return is_wanted and replica.is_leader and replica.is_connected and replica.state is PairState.PAIR
 
     def challenge(self, epoch: int | None = None) -> None:
@@ -87,7 +87,7 @@ class Arming:
             self._tasks.add(self._worker)
 
     def stop(self) -> None:
-        """Cancel the timer and the split, because another object replaces this one."""
+        """Cancel the timer and the request, because another object replaces this one."""
         for task in (self._timer, self._worker):
             if task is not None:
                 task.cancel()

@@ -12,7 +12,7 @@ from dataclasses import replace
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairVerb, Refusal
+from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
 from target.replication.control.arming import Arming
 from target.replication.control.pair import Pair
@@ -71,16 +71,22 @@ class QuorumOwner:
             await self._wait_until_armed()
 
     async def _wait_until_armed(self) -> None:
-        """Wait briefly for a copy and the split that follows it, so that a RESERVE right after a RELEASE can win."""
+        """Wait briefly for the end of a copy, so that a RESERVE right after a RELEASE can win."""
         replica = self._replica
-        if not replica.awaits_arming:
+        if not (replica.record.committed.should_arm and replica.record.committed.state is PairState.COPY):
             return
-        waiting = create_task(replica.group.changes.wait_until(lambda: not replica.awaits_arming))
+        waiting = create_task(self._wait_for_copy())
         try:
             with suppress(TimeoutError):
                 await self._wait_for(waiting, COMMIT_TIMEOUT_SECONDS)
         finally:
             waiting.cancel()
+
+    async def _wait_for_copy(self) -> None:
+        replica = self._replica
+        await replica.group.changes.wait_until(lambda: not replica.awaits_arming)
+        async with replica.change_lock:
+            pass  # the copy holds the lock until the peer is in PAIR too
 
     async def withdraw(self, nexus: ITNexus) -> None:
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out.

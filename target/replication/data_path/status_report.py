@@ -122,7 +122,7 @@ def _reported_state(replica: Replica) -> PairState:
     Operators and scripts take PAIR as the signal that an array may be stopped or restarted.
     """
     is_pending = replica.identity.is_stretched and replica.is_connected and not replica.record.committed.arbiter
-    return PairState.COPY if is_pending and replica.state is PairState.PAIR else replica.state
+    return PairState.COPY if is_pending and replica.state is PairState.PAIR else replica.record.visible_state
 
 
 def _progress_fields(replica: Replica) -> _ProgressFields:

@@ -275,17 +275,18 @@ class Replica:
 
     @property
     def is_armed(self) -> bool:
-        """True for a quorum volume that is split and has no owner, so that the next RESERVE races."""
-        return self.identity.is_won_by_claim and self.state is PairState.PSUS and self.quorum_owner is None
+        """True for a quorum volume that shows PSUS and has no owner, so that the next RESERVE races."""
+        is_contestable = self.identity.is_won_by_claim and self.record.visible_state is PairState.PSUS
+        return is_contestable and self.quorum_owner is None
 
     @property
     def awaits_arming(self) -> bool:
-        """True for a mirroring quorum disk without an owner, which the leader splits as soon as it is in sync."""
-        return self.record.committed.should_arm and self.state in MIRRORED_STATES
+        """True for a quorum disk without an owner that is armed as soon as its running copy ends."""
+        return self.record.committed.should_arm and self.state is PairState.COPY
 
     @property
     def can_verify(self) -> bool:
-        """True if the replicas must be equal outside the dirty regions: in PAIR, or for a quorum disk that is armed."""
+        """True if the replicas must be equal outside the dirty regions: in PAIR, or for a quorum disk that is split."""
         is_split_quorum = self.identity.is_won_by_claim and self.state is PairState.PSUS
         is_intact = self.record.was_in_sync and not (self.record.committed.s_vol_writable or self.record.rolled_back)
         return self.state is PairState.PAIR or (is_split_quorum and is_intact and self.is_connected)

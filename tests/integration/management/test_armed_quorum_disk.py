@@ -53,7 +53,9 @@ async def test_command_leaves_the_disk_armed(tmp_path: Path, lines: tuple[str, .
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         await add_group(sites.paris)  # which forwards the creation to berlin, the leader
         for line in lines:
-            await run(sites.paris, line)
+            output = await run(sites.paris, line)
+            if line.startswith("snapshot restore"):
+                assert "replication of quorum: armed" in output
             if not line.startswith("pair split"):
                 await until_armed(sites, line)
         await run(sites.paris, "volume remove quorum --force")

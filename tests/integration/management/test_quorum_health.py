@@ -11,8 +11,8 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from storage_model.health.report import Health
-from storage_model.pair.states import PairState
-from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.pair.states import PairRole
+from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.cli.health_view import format_health
 from target.harness.waiting import WaitTimeout, wait_until
 from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
@@ -164,8 +164,22 @@ async def test_advised_takeover_lets_the_surviving_host_continue(
     await check_loses(await hosts[lost].log_in())
 
 
+async def test_write_to_a_disk_that_has_armed_itself_survives_the_loss_of_its_site(cluster: QuorumSites) -> None:
+    old = await (await cluster.add_host("node1", "berlin", GROUP)).log_in()
+    new = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    await check_wins(old)
+    await new.task_management(TaskFunction.LOGICAL_UNIT_RESET, QUORUM_LUN, timeout=TIMEOUT_SECONDS)
+    await until_health(cluster, "berlin", "Quorum disk quorum: armed, owned by")
+    data = b"a" * BLOCK
+    assert await send(old, write_cdb(1, 1), data) == ScsiStatus.GOOD
+    await lose_site(cluster, "berlin")
+    await cluster.run("pair takeover cluster --force --owner node2", "paris")
+    await check_wins(new)
+    assert (await execute_with_ua_retry(new, QUORUM_LUN, read_cdb(1, 1), b"", BLOCK, TIMEOUT_SECONDS)).data_in == data
+
+
 @pytest.mark.slow
-async def test_takeover_after_the_owner_has_written_the_armed_disk_lets_the_host_continue(cluster: QuorumSites) -> None:
+async def test_takeover_after_the_owner_has_written_the_split_disk_lets_the_host_continue(cluster: QuorumSites) -> None:
     old = await (await cluster.add_host("node1", "berlin", GROUP)).log_in()
     new = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
     assert (await execute_with_ua_retry(new, QUORUM_LUN, read_cdb(0, 1), b"", BLOCK, TIMEOUT_SECONDS)).data_in
@@ -280,4 +294,4 @@ async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites)
         ("pair takeover both --single --force", "group both changes its primary site only as a whole"),
     ):
         assert message in await refuse(cluster, "paris", line)
-    assert (await cluster.sites.paris.status(QUORUM_LUN)).state is PairState.PSUS
+    assert (await cluster.sites.paris.status(QUORUM_LUN)).role is PairRole.S_VOL

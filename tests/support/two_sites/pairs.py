@@ -92,7 +92,7 @@ class TwoSites:
 
     async def until(self, state: PairState) -> None:
         await self.quiet()
-        assert {replica.state for replica in self.replicas} == {state}
+        assert {replica.record.visible_state for replica in self.replicas} == {state}
 
     async def until_proposed(self) -> None:
         """Wait until the next PROPOSE frame has been delivered."""

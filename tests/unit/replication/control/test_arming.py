@@ -149,6 +149,31 @@ async def test_frozen_owner_loses_the_disk_4_s_after_the_first_reset(
 
 
 @at_either_site
+async def test_owner_that_only_writes_is_mirrored_until_it_loses(cluster: Cluster, owner: Host, site: str) -> None:
+    challenger = cluster.host(site)
+    await challenger.reset()
+    for number in range(12):
+        assert await cluster.is_armed_after(0.7) is (number >= 5)
+        assert await owner.write(str(number))
+        assert cluster.disks["b"].stored(0) == str(number)
+    assert await challenger.reserve()
+    assert not await owner.write()
+
+
+@pytest.mark.parametrize("does_release", [False, True])
+async def test_armed_disk_acknowledges_only_mirrored_writes(cluster: Cluster, owner: Host, does_release: bool) -> None:
+    await (owner.send(RELEASE) if does_release else owner.reset())
+    assert await cluster.is_armed_after(5)
+    cluster.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
+    assert not await owner.write("in flight")
+    assert not await owner.write("disconnected")
+    await cluster.connect()
+    assert await cluster.is_armed_after(1)
+    assert await owner.write("mirrored")
+    assert cluster.disks["b"].stored(0) == "mirrored"
+
+
+@at_either_site
 async def test_owner_that_renews_every_3_s_keeps_the_disk(cluster: Cluster, owner: Host, site: str) -> None:
     challenger = cluster.host(site)
     epoch = owner.site.control.epoch
@@ -226,6 +251,7 @@ async def test_challenge_that_the_link_loses_is_repeated(cluster: Cluster, owner
 @pytest.mark.parametrize("does_release", [False, True])
 async def test_disk_is_not_armed_before_its_copy_ends(cluster: Cluster, does_release: bool) -> None:
     host = cluster.host("a")
+    await host.site.do(PairVerb.SPLIT, force=True)
     assert await host.write("unmirrored")
     host.site.control.set_copy_rate(REGION_BYTES // 20)
     await host.site.write(5 * REGION_BYTES // BLOCK, "unmirrored")
@@ -277,7 +303,8 @@ async def test_ownerless_takeover_is_armed_after_its_resync(cluster: Cluster, ow
     assert await cluster.is_armed_after(0)
 
 
-async def test_verify_of_an_armed_disk_reports_damage_but_not_unmirrored_writes(cluster: Cluster) -> None:
+async def test_verify_of_a_split_disk_reports_damage_but_not_unmirrored_writes(cluster: Cluster) -> None:
+    await cluster.disks["a"].do(PairVerb.SPLIT, force=True)
     assert await cluster.host("a").write("unmirrored")
     await cluster.disks["b"].disk.volume.write(REGION_BYTES, block("damage"))
     progress = cluster.disks["a"].control.verify()

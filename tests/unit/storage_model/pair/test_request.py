@@ -223,7 +223,7 @@ def test_split_while_the_p_vol_still_lacks_data_is_refused() -> None:
 @pytest.mark.parametrize("state", [PAIR, PSUS])
 def test_release_by_the_owner_arms_the_pair(state: PairState) -> None:
     value = next_of(record(state, owner=OWNER_A, s_vol_writable=True), PairVerb.RELEASE, claim=HOST_A)
-    assert (value.state, value.owner, value.should_arm, value.s_vol_writable) == (PSUS, None, True, False)
+    assert (value.state, value.owner, value.should_arm, value.s_vol_writable) == (state, None, True, False)
 
 
 @pytest.mark.parametrize("source", [Side.P_VOL, Side.S_VOL])

@@ -22,7 +22,7 @@ NORMAL = {
     },
     PairVerb.SWAP_RECOVER: {(S, PSUS): (P, COPY), (S, PSUE): (P, COPY)},
     PairVerb.DELETE: {replica: SMPL for replica in ROLE_STATES if replica != SMPL},
-    PairVerb.RELEASE: {(P, COPY): (P, COPY), (P, PAIR): (P, PSUS), (P, PSUS): (P, PSUS), (P, PSUE): (P, PSUE)},
+    PairVerb.RELEASE: {(P, COPY): (P, COPY), (P, PAIR): (P, PAIR), (P, PSUS): (P, PSUS), (P, PSUE): (P, PSUE)},
     PairVerb.SELECT_ARBITER: {(P, PAIR): (P, PAIR)},
     PairVerb.GROW: {(P, PAIR): (P, PAIR), (P, PSUS): (P, PSUS)},
     PairVerb.HAND_OVER: {(P, PAIR): (S, PSUE), (P, PSUE): (S, PSUE), (S, PAIR): (S, PSUE)},
