@@ -122,6 +122,7 @@ class Array:
             faults=self.server.faults,
             checks=checks,
             find_disk=partial(describe_disk, visible_units, self.server.faults),
+            on_session_changed=lambda mask: self._health.on_session_changed(mask),
         )
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)

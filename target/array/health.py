@@ -57,7 +57,7 @@ from target.replication.data_path.status_report import build_pair_status, get_ho
 from target.replication.link.tls import list_expiry_dates
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.lun_mask import NO_RULES, Role
+from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.volumes.file_system import count_allocated_bytes
 from target.volumes.file_volume import FileVolume
@@ -231,6 +231,7 @@ class HealthMonitor:
         self._is_running = False
         self._changed_at = 0.0
         self._published: tuple[Peer, SiteFacts] | None = None
+        self._is_publication_scheduled = False
 
     def start(self) -> None:
         """Start sampling in the background."""
@@ -287,6 +288,20 @@ class HealthMonitor:
         if peer is not None and self._published != (peer, facts):
             self._published = peer, facts
             peer.publish_facts(facts.encode())
+
+    def on_session_changed(self, mask: LunMask) -> None:
+        """Publish the facts without waiting for the next sample, if the session is that of a shim or of its host.
+
+        A script that starts a shim and then runs ``pairvol health`` at the peer would otherwise find the shim missing.
+        """
+        if mask.shim and not self._is_publication_scheduled:
+            self._is_publication_scheduled = True
+            asyncio.get_running_loop().call_soon(self._publish_sessions)  # once for a burst of sessions
+
+    def _publish_sessions(self) -> None:
+        self._is_publication_scheduled = False
+        if self._is_running:
+            self.publish()
 
     async def _sample_forever(self) -> None:
         last_state = None

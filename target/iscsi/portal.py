@@ -6,7 +6,7 @@ import os
 import pwd
 import socket
 import struct
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -101,6 +101,7 @@ class IscsiPortal:
     ``await start("127.0.0.1:0")`` listens and returns the bound ``host:port``; call it again for further addresses.
     ``await stop()`` ends all sessions. ``trace`` lists the trace destinations for ``tracing.Trace``.
     With ``checks``, initiators are checked, also against the limits of the LU that ``find_disk`` returns for a LUN.
+    ``on_session_changed`` gets the access rights of each session that begins or ends.
     """
 
     def __init__(
@@ -113,7 +114,9 @@ class IscsiPortal:
         faults: FaultInjector | None = None,
         checks: "CheckResults | None" = None,
         find_disk: FindDisk = lambda lun: Disk(),
+        on_session_changed: Callable[[LunMask], None] = lambda mask: None,
     ) -> None:
+        self._on_session_changed = on_session_changed
         self.faults = faults or FaultInjector()
         is_traced = trace or checks is not None or self.faults.history is not None
         self._trace = _open_trace(trace, checks, find_disk) if is_traced else None
@@ -300,6 +303,7 @@ class IscsiPortal:
         )
         if not refusal:
             self.logged_in.add(connection)
+            self._on_session_changed(connection.mask)
         return refusal
 
     def can_log(self, connection: PortalConnection) -> bool:
@@ -326,6 +330,7 @@ class IscsiPortal:
         self._connections.discard(connection)
         if connection in self.logged_in:
             self.logged_in.discard(connection)
+            self._on_session_changed(connection.mask)
             self._heap_trimmer.schedule_trim()
         self._connection_limits.release(connection.host, connection)
 

@@ -101,6 +101,15 @@ async def test_health_shows_the_owner_and_each_missing_shim(cluster: QuorumSites
     assert (disk["owner"], disk["owner_site"]) == (host.iqn, "paris")
 
 
+async def test_health_at_the_other_site_knows_a_shim_as_soon_as_it_is_ready(cluster: QuorumSites) -> None:
+    host = await cluster.add_host("node2", "paris", GROUP)
+    for _ in range(3):  # the periodic sample could hide the bug once
+        await host.shim.stop()
+        await until_health(cluster, "berlin", "is not connected to paris")
+        await host.shim.start()
+        assert "HEALTHY" in await cluster.run("health", "berlin")
+
+
 async def test_second_quorum_disk_in_a_group_is_reported(cluster: QuorumSites) -> None:
     group = (await cluster.sites.berlin.status(QUORUM_LUN)).group_name
     await cluster.run(f"volume add second 1M --active-passive --quorum --group {group}")
