@@ -90,7 +90,7 @@ def check_currency(status: PairStatus) -> tuple[int, str]:
         return EX_VOLCUR, "to be confirmed: the volume is not an S-VOL"
     if status.state is PairState.COPY:
         return EX_VOLCUR, "inconsistent: a copy to the S-VOL is in progress"
-    if status.state is PairState.PAIR:
+    if status.replication_state is PairState.PAIR:
         return OK, "OK"
     same = status.state is PairState.PSUE and status.fence is FenceLevel.DATA and not status.flags & _SUSPECT_FLAGS
     return (OK, "OK") if same else (EX_VOLCUR, "suspected: the P-VOL may have newer data")

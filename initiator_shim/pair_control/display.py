@@ -247,7 +247,7 @@ def is_in_target_state(command: PairControlOut, status: PairStatus) -> bool:
         case PairOut.RESYNC | PairOut.SWAP_RESYNC:
             return status.state in (PairState.COPY, PairState.PAIR)
         case PairOut.SPLIT:
-            return status.state is PairState.PSUS
+            return status.replication_state is PairState.PSUS
         case PairOut.DELETE:
             return status.state is PairState.SMPL
     return False

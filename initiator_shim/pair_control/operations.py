@@ -252,7 +252,8 @@ def _describe_refusal(refused: PairRefused, status: PairStatus, group: str) -> s
 
 def _predict_refusal(command: PairControlOut, status: PairStatus) -> Refusal | None:
     verb = _VERBS[command.service_action][command.good_side is not Side.NONE]
-    outcome = TRANSITIONS[(status.role, status.state), verb]
+    state = status.replication_state if verb is PairVerb.SPLIT else status.state
+    outcome = TRANSITIONS[(status.role, state), verb]
     return outcome if isinstance(outcome, Refusal) else None
 
 

@@ -83,7 +83,7 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
 
 def check_dropped_image(view: VolumeView) -> Iterator[Finding]:
     """Yield a finding for each replica of a pair that is being resynced without a resync image."""
-    if view.status is None or view.status.state is PairState.PAIR:  # the peer's report can be a second old
+    if view.status is None or view.status.replication_state is PairState.PAIR:  # the peer's report can be old
         return
     image = view.status.image  # it shows a loss before the pair record does
     local = image.problem if image is not None and image.state is ImageState.DROPPED else view.volume.image_problem

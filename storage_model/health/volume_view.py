@@ -4,7 +4,8 @@ from dataclasses import dataclass
 
 from storage_model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts, list_candidates
 from storage_model.health.report import Finding, Fix, Kind, Level
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.record import MIRRORED_STATES
+from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _NO_LINK = LinkFacts("", "", is_up=False)
@@ -52,7 +53,7 @@ class VolumeView:
     def is_replicating(self) -> bool:
         """True if the pair is connected, and in COPY or PAIR."""
         status = self.status
-        return status is not None and self.has(StatusFlag.LINK_UP) and status.state in (PairState.COPY, PairState.PAIR)
+        return status is not None and self.has(StatusFlag.LINK_UP) and status.replication_state in MIRRORED_STATES
 
     @property
     def have_both_taken_over(self) -> bool:
@@ -67,7 +68,7 @@ class VolumeView:
 
     @property
     def is_armed(self) -> bool:
-        """True for an active/passive quorum disk that is split, which is its normal state."""
+        """True for an active/passive quorum disk that the next claim wins, which is a normal state."""
         return self.status is not None and self.status.is_armed
 
     @property

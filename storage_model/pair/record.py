@@ -250,10 +250,10 @@ class PairRecord(Stored, frozen=True):
 
     @property
     def visible_state(self) -> PairState:
-        """The state that hosts and operators see, and by which Figure 4 decides a split or a resync.
+        """The state that hosts and operators see, and by which Figure 4 decides a resync.
 
         A quorum disk that has armed itself shows PSUS, so that one claim can win. It stays in PAIR for all other
-        purposes, so its writes are mirrored, a fault suspends it, and its fence level applies.
+        purposes: its writes are mirrored until a split or a fault, and its fence level applies.
         """
         return PairState.PSUS if self.state is PairState.PAIR and self.committed.should_arm else self.state
 

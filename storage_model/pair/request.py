@@ -45,7 +45,7 @@ class PairRequest(Stored, frozen=True):
     s_vol_written: bool = False
     """True if the requesting S-VOL has accepted writes of its own since the split."""
     force: bool = False
-    """True if the operator accepts that acknowledged writes are discarded. A SPLIT also stops an armed mirror."""
+    """True if the operator accepts that acknowledged writes are discarded."""
     group: bool = False
     """True if the request applies to all pairs of the consistency group."""
     is_repair: bool = False
@@ -406,7 +406,7 @@ def proposed_epochs(
     values = {}
     for name in lock_order(records):
         record, pair_request = records[name], request
-        if request.verb in _RESYNC_VERBS or (request.verb is PairVerb.SPLIT and not request.force):
+        if request.verb in _RESYNC_VERBS:
             record = replace(record, state=record.visible_state)
         if name != addressed:
             if _is_skipped(record, request):

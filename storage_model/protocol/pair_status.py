@@ -15,7 +15,7 @@ from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer
 
 ARMED = "armed"
-"""The name of the state of an active/passive quorum disk that is split."""
+"""The name of the state of an active/passive quorum disk that the next claim wins."""
 
 
 class StatusFlag(IntFlag):
@@ -153,7 +153,8 @@ _STATUS = c.Struct(
     "bytes_per_second" / c.Int64ub,
     "verify" / c.Byte,
     "is_isolated" / c.Flag,
-    "reserved_tail" / c.Padding(3),
+    "is_armed_mirror" / c.Flag,
+    "reserved_tail" / c.Padding(2),
     "host_service" / c.Byte,
     "stale_lun_sessions" / c.Int16ub,
     "verified_bytes" / c.Int64ub,
@@ -183,6 +184,7 @@ class PairStatus:
     - ``verify_busy_bytes``: the size of the regions that verify skipped because hosts kept writing to them.
     - ``suspended_at``: when a failure suspended replication, in Unix seconds; 0 if none did or the time is unknown.
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
+    - ``is_armed_mirror``: the quorum disk has armed itself, so ``state`` is PSUS although its writes are mirrored.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
       rejected until they rescan.
     - ``is_name_shared``: the pair's name also selects other pairs. It is not encoded; see :func:`mark_shared_names`.
@@ -216,6 +218,7 @@ class PairStatus:
     arbiter: Arbiter = Arbiter.NONE
     is_stretched: bool = False
     is_isolated: bool = False
+    is_armed_mirror: bool = False
     host_service: HostService = HostService.READ_WRITE
     is_progress_known: bool = True
     unreadable: Extents = ()
@@ -275,9 +278,19 @@ class PairStatus:
         return self.state is PairState.PSUS and self.is_won_by_claim
 
     @property
+    def replication_state(self) -> PairState:
+        """The state that says whether writes are mirrored. It is ``state``, but PAIR for a disk that armed itself."""
+        return PairState.PAIR if self.is_armed_mirror else self.state
+
+    @property
     def is_settled(self) -> bool:
         """True in the state in which a resync ends: in sync or, for a quorum disk, armed."""
         return self.state is PairState.PAIR or self.is_armed
+
+    @property
+    def state_label(self) -> str:
+        """The name of the state, without the details of :attr:`state_name`."""
+        return ARMED if self.is_armed else self.state.label
 
     @property
     def state_name(self) -> str:

@@ -280,7 +280,7 @@ def _is_mirrored(status: PairStatus) -> bool:
 
 
 def _is_suspended(status: PairStatus) -> bool:
-    return status.state not in (PairState.COPY, PairState.PAIR)
+    return status.replication_state not in (PairState.COPY, PairState.PAIR)
 
 
 def _is_protected(status: PairStatus) -> bool:

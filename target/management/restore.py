@@ -14,7 +14,6 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
-from storage_model.protocol.pair_status import ARMED
 from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
@@ -95,14 +94,10 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
         notes=tuple(notes),
         is_aborted=request.abort,
         restored_bytes=restored_bytes,
-        pairs={each.replica.identity.name: _name_state(each) for each in pairs.controls},
+        pairs={each.replica.identity.name: each.status().state_label for each in pairs.controls},
         wwids=_read_wwids(context, volumes),
         old_wwids=old_wwids,
     )
-
-
-def _name_state(control: PairControl) -> str:
-    return ARMED if control.status().is_armed else control.replica.state.label
 
 
 def _read_wwids(context: Context, names: Sequence[str]) -> dict[str, str]:

@@ -83,9 +83,7 @@ class RestoredPairs:
 
     async def _request(self, control: PairControl, verb: PairVerb, *, as_group: bool) -> None:
         epoch = control.replica.record.committed.epoch
-        is_group = as_group and self._is_whole_group
-        is_forced = verb is PairVerb.SPLIT  # an armed quorum disk must stop mirroring too
-        await control.request(PairRequest(verb, control.serial, epoch, force=is_forced, group=is_group))
+        await control.request(PairRequest(verb, control.serial, epoch, group=as_group and self._is_whole_group))
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:

@@ -95,7 +95,7 @@ _IS_REACHED: dict[str, Callable[[PairStatus], bool]] = {
     "in-sync": lambda status: status.is_settled,
     "protected": lambda status: status.protection is Protection.PROTECTED,
     "copying": lambda status: status.state is PairState.COPY,
-    "split": lambda status: status.state is PairState.PSUS,
+    "split": lambda status: status.replication_state is PairState.PSUS,
     "suspended": lambda status: status.state is PairState.PSUE,
 }
 
@@ -193,7 +193,8 @@ async def _split(session: IscsiSession, units: list[PairUnit], args: argparse.Na
 
 
 def _is_split_as(status: PairStatus, *, is_writable: bool) -> bool:
-    return status.state is PairState.PSUS and (StatusFlag.S_VOL_WRITABLE in status.flags) is is_writable
+    is_split = status.replication_state is PairState.PSUS
+    return is_split and (StatusFlag.S_VOL_WRITABLE in status.flags) is is_writable
 
 
 def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:

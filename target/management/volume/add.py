@@ -20,7 +20,6 @@ from storage_model.management.volumes import VolumeAddRequest, VolumeAtSite, Vol
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.pair_status import ARMED
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.configuration.config import ArrayConfig
@@ -707,8 +706,7 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
         is_copying = replica.state is PairState.COPY and replica.is_connected
         if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
             is_protected = replica.protection is Protection.PROTECTED
-            state = ARMED if control.status().is_armed else replica.state.label
-            return replace(result, state=state, is_protected=is_protected, warning=warning)
+            return replace(result, state=control.status().state_label, is_protected=is_protected, warning=warning)
         text = f"waiting: {replica.protection.describe(replica.sites.peer)}"
         if replica.state is not PairState.PAIR:
             text = build_pair_status(replica).state_name

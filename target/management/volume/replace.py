@@ -106,7 +106,7 @@ async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceRe
         result = await site.run(replace_store, _Order(pair.name, request.file, plan.losses))
     context.progress(f"{result.site}: the replica of {result.name} is in {result.file}")
     control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
-    return replace(result, state=control.status().state.label)
+    return replace(result, state=control.status().state_label)
 
 
 @step("volume.plan-replacement", is_read_only=True)
@@ -226,7 +226,7 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
         losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
     if has_own_data:
         losses.append(Loss(LossKind.DATA, f"the data in {path} is overwritten"))
-    if is_intact and status.state is PairState.PAIR:
+    if is_intact and status.replication_state is PairState.PAIR:
         losses.append(Loss(LossKind.REDUNDANCY, f"volume {volume.name} has only one replica until the copy has ended"))
     action = f"copy volume {volume.name} from {config.peer_site_name} to {path} at {site}"
     if status.is_stretched and status.role is PairRole.P_VOL:

@@ -83,6 +83,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         is_stretched=identity.is_stretched,
         host_service=get_host_service(replica),
         is_isolated=replica.group.is_isolated,
+        is_armed_mirror=replica.record.visible_state is not replica.state,
         is_progress_known=report is not None,
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,

@@ -61,6 +61,20 @@ async def test_command_leaves_the_disk_armed(tmp_path: Path, lines: tuple[str, .
         await run(sites.paris, "volume remove quorum --force")
 
 
+async def test_commands_treat_an_armed_disk_as_mirrored_until_it_is_split(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await add_group(sites.berlin)
+        await run(sites.paris, "cci paircurchk cluster")
+        assert "only one replica" in (await local_cli(sites.berlin.state, "volume", "move", "quorum"))[2]
+        assert "pairvol pair split quorum" in (await local_cli(sites.berlin.state, "site", "reconnect"))[2]
+
+        await run(sites.paris, "pair split cluster")
+        for site in sites.berlin, sites.paris:
+            status = await site.status(0)
+            assert status.is_armed and not status.is_armed_mirror
+        await run(sites.berlin, "site reconnect")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["berlin", "paris"])
 async def test_disk_is_armed_after_a_site_is_replaced(tmp_path: Path, lost: str) -> None:

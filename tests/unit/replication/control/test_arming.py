@@ -251,7 +251,7 @@ async def test_challenge_that_the_link_loses_is_repeated(cluster: Cluster, owner
 @pytest.mark.parametrize("does_release", [False, True])
 async def test_disk_is_not_armed_before_its_copy_ends(cluster: Cluster, does_release: bool) -> None:
     host = cluster.host("a")
-    await host.site.do(PairVerb.SPLIT, force=True)
+    await host.site.do(PairVerb.SPLIT)
     assert await host.write("unmirrored")
     host.site.control.set_copy_rate(REGION_BYTES // 20)
     await host.site.write(5 * REGION_BYTES // BLOCK, "unmirrored")
@@ -304,7 +304,7 @@ async def test_ownerless_takeover_is_armed_after_its_resync(cluster: Cluster, ow
 
 
 async def test_verify_of_a_split_disk_reports_damage_but_not_unmirrored_writes(cluster: Cluster) -> None:
-    await cluster.disks["a"].do(PairVerb.SPLIT, force=True)
+    await cluster.disks["a"].do(PairVerb.SPLIT)
     assert await cluster.host("a").write("unmirrored")
     await cluster.disks["b"].disk.volume.write(REGION_BYTES, block("damage"))
     progress = cluster.disks["a"].control.verify()
