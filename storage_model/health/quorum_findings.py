@@ -8,7 +8,7 @@ from storage_model.health.service_findings import suggest_takeover
 from storage_model.health.volume_view import VolumeView
 from storage_model.nexus import shorten_name
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.pair_status import PairStatus
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 _NO_WINNER = "no host can win the quorum disk"
 _CONSEQUENCE = "that host cannot win the quorum disk"
@@ -45,6 +45,10 @@ def check_group_member(view: VolumeView) -> Iterator[Finding]:
         text = f"group {disk.group_name} has another quorum disk, {disk.volume_name}"
         fix = Fix("To give it its own group", f"pairvol volume set {disk.volume_name} --group NEW_GROUP")
         yield view.report(Kind.GROUP_DIVIDED, text, "the group's volumes follow the winner of neither", fix)
+    elif view.has(StatusFlag.S_VOL_WRITABLE) and view.status.role is disk.role:
+        site = disk.site_of("s")
+        detail = f"a win would replace this volume's data with the writes of its split secondary at {site}"
+        yield view.report(Kind.QUORUM_BLOCKED, f"no host at {site} can win the quorum disk {disk.volume_name}", detail)
     elif view.is_replicating and {disk.role, view.status.role} == {PairRole.P_VOL, PairRole.S_VOL}:
         site = disk.site_of("p")
         text = f"the primary is not at {site}, which has that of the quorum disk {disk.volume_name}"

@@ -412,6 +412,8 @@ def proposed_epochs(
             if _is_skipped(record, request):
                 continue
             pair_request = replace(request, claim=None, expected_epoch=0)
+            if _is_win(request) and record.committed.s_vol_writable:  # the swap would keep the S-VOL's own writes
+                raise PairRefused(Refusal.WRITABLE_SPLIT, f"pair {name}")
         if request.group or name != addressed or record.committed.is_joining:
             needs_split = record.state is PairState.PAIR and not record.committed.arbiter  # see is_swap_in_pair
             if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
@@ -432,6 +434,11 @@ def proposed_epochs(
     if len(values) > MAX_GROUP_PAIRS:
         raise PairRefused(Refusal.BUSY, f"{len(values)} pairs; at most {MAX_GROUP_PAIRS} can change together")
     return {name: replace(value, group=group) for name, value in values.items()} if len(values) > 1 else values
+
+
+def _is_win(request: PairRequest) -> bool:
+    """Return True for the command with which a shim claims a quorum disk (steps 114 and 115 of Figure 5)."""
+    return request.claim is not None and request.verb in (PairVerb.RESYNC, PairVerb.SWAP_RESYNC)
 
 
 def _names_owner_of_armed_p_vol(record: PairRecord, request: PairRequest) -> bool:

@@ -110,6 +110,16 @@ async def test_health_at_the_other_site_knows_a_shim_as_soon_as_it_is_ready(clus
         assert "HEALTHY" in await cluster.run("health", "berlin")
 
 
+async def test_writable_split_of_a_data_volume_is_reported_and_keeps_its_primary(cluster: QuorumSites) -> None:
+    session = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    await cluster.run("pair split data --writable")
+    await until_health(cluster, "paris", "data +no host at paris can win the quorum disk")
+    assert await send(session, RESERVE_6) == ScsiStatus.RESERVATION_CONFLICT
+    await follow_advice(cluster, "berlin", "To resume and discard all writes at paris")
+    await cluster.run("pair wait data in-sync")
+    await check_wins(session)
+
+
 async def test_second_quorum_disk_in_a_group_is_reported(cluster: QuorumSites) -> None:
     group = (await cluster.sites.berlin.status(QUORUM_LUN)).group_name
     await cluster.run(f"volume add second 1M --active-passive --quorum --group {group}")

@@ -311,3 +311,14 @@ async def test_verify_of_a_split_disk_reports_damage_but_not_unmirrored_writes(c
     await cluster.quiet()
     assert (progress.is_done, progress.abort_reason, progress.busy) == (True, "", 1)
     assert cluster.disks["a"].replica.record.mismatches == ((REGION_BYTES, 2 * REGION_BYTES),)
+
+
+async def test_win_does_not_replace_data_with_the_writes_of_a_split_secondary(cluster: Cluster) -> None:
+    primary, secondary = (array.members["data"] for array in cluster.arrays)
+    await primary.write(0, "production")
+    await primary.do(PairVerb.SPLIT, s_vol_writable=True)
+    await secondary.write(0, "drill")
+    assert not await cluster.host("b").reserve()
+    await cluster.quiet()
+    assert await primary.read(0) == "production"
+    assert await cluster.host("a").reserve()
