@@ -31,6 +31,8 @@ def check_quorum_disk(view: VolumeView) -> Iterator[Finding]:
         yield view.report(Kind.QUORUM_BLOCKED, _NO_WINNER, detail, _CLEAR_REGISTRATIONS)
     elif view.is_peer_missing:
         yield _report_missing_peer(view, status)
+    elif status.state is PairState.PSUE:
+        yield view.report(Kind.QUORUM_BLOCKED, _describe_winners(status), "a new owner needs both replicas in sync")
     elif status.state is PairState.PAIR and status.owner is None and not view.volume.should_arm:
         fix = Fix("To arm it", f"pairvol pair split {status.selector}")
         yield view.report(Kind.QUORUM_BLOCKED, _NO_WINNER, "it has no owner, and is not armed", fix)
@@ -56,6 +58,10 @@ def check_group_member(view: VolumeView) -> Iterator[Finding]:
         yield view.report(Kind.GROUP_DIVIDED, text, f"an owner at {site} cannot write to it there", fix)
 
 
+def _describe_winners(status: PairStatus) -> str:
+    return _NO_WINNER if status.owner is None else f"only {status.owner.initiator_name} can reserve the quorum disk"
+
+
 def _report_missing_peer(view: VolumeView, status: PairStatus) -> Finding:
     """Return the finding for a disk whose owner only a takeover can change, because a win needs both arrays."""
     detail = f"a new owner needs the vote of {view.peer}, or a takeover"
@@ -63,7 +69,7 @@ def _report_missing_peer(view: VolumeView, status: PairStatus) -> Finding:
     if owner := status.local_owner:
         others = [name for name in candidates if name != owner]
         fixes = suggest_takeover(view, others, f"{shorten_name(owner)} has stopped") if others else ()
-        return view.report(Kind.QUORUM_BLOCKED, f"only {owner} can reserve the quorum disk", detail, *fixes)
+        return view.report(Kind.QUORUM_BLOCKED, _describe_winners(status), detail, *fixes)
     text = f"{_NO_WINNER} at {view.site}"
     if not candidates:
         detail += f", but no host near {view.site} has the disk (see recovery.md#site-loss-with-a-quorum-disk)"

@@ -3,13 +3,14 @@
 An ungrouped pair is treated as a group of one.
 """
 
+from asyncio import create_task
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import VolumeError
@@ -19,6 +20,7 @@ from target.replication.control.pair import Pair
 from target.replication.control.reconnection import Reconnection
 from target.replication.control.requests import Requests
 from target.replication.control.votes import Votes
+from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import RecordStore, ReplicaGroup, Tiebreaker
 from target.replication.replica.throttle import Sleep
 from target.replication.resync.images import ResyncImages
@@ -114,6 +116,16 @@ class PairGroup:
         self._prepare_pair = prepare
         for pair in self.pairs.values():
             prepare(pair)
+
+    def on_suspended(self, replica: Replica) -> None:
+        """Report the suspension of a quorum disk to the peer, which would otherwise show an idle disk as armed."""
+
+        async def report() -> None:
+            if replica.state is PairState.PSUE:
+                await replica.send_suspended()
+
+        if replica.identity.is_won_by_claim and replica.role is PairRole.P_VOL and replica.is_connected:
+            self.requests.tasks.add(create_task(report()))
 
     def on_disk_recovered(self) -> None:
         """Notify the peer that a stalled disk has recovered, and start a resync: either array may be waiting for it."""

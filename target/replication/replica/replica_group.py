@@ -40,6 +40,10 @@ class GroupListener(Protocol):
         """Send the status of all pairs of the group to the peer, if the link is up."""
         ...
 
+    def on_suspended(self, replica: Replica) -> None:
+        """Handle the suspension of ``replica`` by a fault."""
+        ...
+
     def on_disk_recovered(self) -> None:
         """Notify the peer and start an automatic resync, because a stalled local disk is working again."""
         ...
@@ -366,6 +370,7 @@ class ReplicaGroup(dict[str, Replica]):
         ]
         for pair in await self.save(change, paired, must_be_durable=must_be_durable, faults=faults):
             self[pair].peer.on_local_suspend(is_connected=self[pair].is_connected)
+            self._listener.on_suspended(self[pair])
 
 
 class ClosedGates:

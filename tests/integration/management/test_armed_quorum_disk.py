@@ -15,6 +15,12 @@ async def run(site: ManagedSite, line: str) -> str:
     return output
 
 
+async def refuse(site: ManagedSite, line: str) -> str:
+    status, output, error = await local_cli(site.state, *line.split())
+    assert status == 2, f"{line}: {output}{error}"
+    return error
+
+
 async def add_group(site: ManagedSite) -> None:
     assert "armed: the next RESERVE" in await run(site, "volume add quorum 1M --quorum --group cluster")
     assert (await site.status(0)).is_armed
@@ -65,8 +71,8 @@ async def test_commands_treat_an_armed_disk_as_mirrored_until_it_is_split(tmp_pa
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         await add_group(sites.berlin)
         await run(sites.paris, "cci paircurchk cluster")
-        assert "only one replica" in (await local_cli(sites.berlin.state, "volume", "move", "quorum"))[2]
-        assert "pairvol pair split quorum" in (await local_cli(sites.berlin.state, "site", "reconnect"))[2]
+        assert "only one replica" in await refuse(sites.berlin, "volume move quorum --site paris")
+        assert "pairvol pair split " in await refuse(sites.berlin, "site reconnect")
 
         await run(sites.paris, "pair split cluster")
         for site in sites.berlin, sites.paris:

@@ -16,7 +16,7 @@ from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_OUT
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from storage_model.volume import Buffer, MediumFailure
+from storage_model.volume import Buffer, MediumFailure, ReplicationRefused
 from target.scsi.unit.task import ScsiTask
 from tests.support.two_sites.array import BLOCK, Site, block, no_delay, sleep
 from tests.support.two_sites.link import is_type
@@ -322,3 +322,12 @@ async def test_win_does_not_replace_data_with_the_writes_of_a_split_secondary(cl
     await cluster.quiet()
     assert await primary.read(0) == "production"
     assert await cluster.host("a").reserve()
+
+
+async def test_secondary_learns_that_a_data_volume_has_suspended_the_armed_disk(cluster: Cluster) -> None:
+    cluster.b.members["data"].disk.volume.fail("write")
+    with pytest.raises(ReplicationRefused):
+        await cluster.a.members["data"].write(0, "refused")
+    await sleep(1)
+    await cluster.quiet()
+    assert [each.control.status().state for each in cluster.disks.values()] == [PairState.PSUE] * 2
