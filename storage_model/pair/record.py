@@ -422,11 +422,11 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
 
     ``rolled_back`` stays set until an operator names the resync source, takes over, or deletes the pair. An epoch that
     was proposed in PAIR does not resume mirroring if a fault has since suspended the pair. If it also moves the
-    P-VOL, the new P-VOL is fenced, because the old one may still be failover-ready and win the witness.
+    P-VOL of a pair with an arbiter, the new P-VOL is fenced, because the old one may still win the witness.
     """
     if value.state is PairState.PAIR and record.state is PairState.PSUE:
         old_p_serial = record.committed.p_serial
-        if value.p_serial != old_p_serial and old_p_serial not in record.disk_failed:
+        if value.arbiter and value.p_serial != old_p_serial and old_p_serial not in record.disk_failed:
             record = fence_record(record, old_p_serial)
         return replace(record, committed=value, prepared=None)
     is_unresolved = value.state in SUSPENDED_STATES and not value.superseded
@@ -459,6 +459,12 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         pending_restore=pending and replace(pending, wwid=""),
         grown_bytes=record.grown_bytes if stays_larger else 0,
     )
+
+
+def is_renewal(old: PairEpoch, new: PairEpoch) -> bool:
+    """Return True if the epoch ``new`` only disarms a mirroring quorum disk, whose owner has repeated its RESERVE."""
+    is_disarmed = new.state is PairState.PAIR and old.should_arm and not new.should_arm
+    return is_disarmed and new.owner is not None and new.owner == old.owner
 
 
 def is_handover(old: PairEpoch, new: PairEpoch) -> bool:

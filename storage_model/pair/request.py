@@ -431,6 +431,9 @@ def proposed_epochs(
             raise PairRefused(
                 refused.refusal, f"pair {name} refused, so no pair of group {group} was changed"
             ) from None
+        if _is_win(request) and records[name].state is PairState.PAIR:
+            # The replicas are equal. In COPY, one would count as inconsistent if the other's site were lost.
+            values[name] = replace(values[name], state=PairState.PAIR, source=Side.P_VOL)
     if len(values) > MAX_GROUP_PAIRS:
         raise PairRefused(Refusal.BUSY, f"{len(values)} pairs; at most {MAX_GROUP_PAIRS} can change together")
     return {name: replace(value, group=group) for name, value in values.items()} if len(values) > 1 else values

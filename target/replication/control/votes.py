@@ -24,6 +24,7 @@ from storage_model.pair.record import (
     PairRefused,
     commit_epoch,
     is_handover,
+    is_renewal,
     with_rolled_back,
 )
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -31,10 +32,20 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal, decode_dirty_bitmaps, encode_dirty_bitmaps
 from target.replication.control.pair import Pair
 from target.replication.link.interface import LinkDown
+from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ClosedGates, ReplicaGroup
 from target.runtime.background_tasks import gather_all
 
 log = logging.getLogger("pairvol.pair")
+
+
+def _needs_flush(replica: Replica, value: PairEpoch) -> bool:
+    """Return True if both replicas must be flushed before the epoch ``value`` is prepared.
+
+    A renewal changes nothing for the data, and must be prepared even if the peer has just failed.
+    """
+    is_mirroring = replica.state is PairState.PAIR and replica.role is PairRole.P_VOL
+    return is_mirroring and not is_renewal(replica.record.committed, value)
 
 
 class Votes:
@@ -71,9 +82,7 @@ class Votes:
         """
         pairs = [self._pairs[name] for name in epochs]
         states = [pair.replica.state for pair in pairs]
-        mirroring = [
-            pair for pair in pairs if pair.replica.state is PairState.PAIR and pair.replica.role is PairRole.P_VOL
-        ]
+        mirroring = [self._pairs[name] for name, value in epochs.items() if _needs_flush(self._replicas[name], value)]
         is_leaving = any(is_handover(self._replicas[name].record.committed, value) for name, value in epochs.items())
         if not (is_leaving and self._replicas.has_disk_fault):  # a handover must not wait for the failed disk
             are_flushed = all(await gather(*(pair.p_vol.checkpoint() for pair in mirroring)))

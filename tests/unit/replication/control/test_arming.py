@@ -325,9 +325,58 @@ async def test_win_does_not_replace_data_with_the_writes_of_a_split_secondary(cl
 
 
 async def test_secondary_learns_that_a_data_volume_has_suspended_the_armed_disk(cluster: Cluster) -> None:
+    cluster.a.enable_auto_resync(lambda seconds: sleep(3600))
     cluster.b.members["data"].disk.volume.fail("write")
     with pytest.raises(ReplicationRefused):
         await cluster.a.members["data"].write(0, "refused")
     await sleep(1)
     await cluster.quiet()
     assert [each.control.status().state for each in cluster.disks.values()] == [PairState.PSUE] * 2
+
+
+@at_either_site
+async def test_win_of_a_mirroring_disk_leaves_every_replica_consistent(cluster: Cluster, site: str) -> None:
+    cluster.wire.cut_at(is_type(FrameType.STATE), delivered=False)  # the end of a copy would never arrive
+    assert await cluster.host(site).reserve()
+    await cluster.disconnect()
+    records = [member.replica.record for array in cluster.arrays for member in array.members.values()]
+    assert all(record.was_in_sync for record in records)
+
+
+@at_either_site
+@pytest.mark.parametrize("frames", range(7))
+@pytest.mark.parametrize("restarted", ["", "a", "b"])
+async def test_disk_can_be_won_after_an_interrupted_win(
+    cluster: Cluster, owner: Host, site: str, frames: int, restarted: str
+) -> None:
+    assert await owner.write("acknowledged")
+    await owner.reset()
+    assert await cluster.is_armed_after(5)
+    left = iter(range(frames // 2))
+    cluster.wire.cut_at(lambda frame: next(left, None) is None, delivered=bool(frames % 2))
+    await cluster.host(site).reserve()
+    await cluster.quiet()
+    cluster.wire.cut_at(lambda frame: False, delivered=True)
+    await cluster.disconnect()
+    if restarted:
+        await cluster.disks[restarted].array.restart()
+    await cluster.connect()
+    last = cluster.host("b", "last")
+    await last.reset()
+    assert await cluster.is_armed_after(6)
+    assert await last.reserve()
+    assert await last.site.read(0) == "acknowledged"
+    await cluster.b.members["data"].write(0, "accepted")
+
+
+@pytest.mark.parametrize("fault", ["link", "disk"])
+async def test_owner_renews_an_armed_disk_although_the_peer_fails(cluster: Cluster, owner: Host, fault: str) -> None:
+    await owner.reset()
+    assert await cluster.is_armed_after(5)
+    if fault == "link":
+        cluster.wire.cut_at(lambda frame: True, delivered=False)
+    else:
+        cluster.disks["b"].disk.volume.fail("flush")
+    assert await owner.reserve()
+    await cluster.quiet()
+    assert await owner.reserve()

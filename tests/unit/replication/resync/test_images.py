@@ -255,7 +255,8 @@ async def test_unfinished_copy_of_quorum_volume_rolls_back_all_data_volumes_or_n
             await data.do(PairVerb.SPLIT)
             await data.do(PairVerb.SWAP_RESYNC)
             await sites.until(PairState.PAIR)
-        await quorum.do(PairVerb.SPLIT)
+        for member in (quorum, log, data) if is_whole_group else (quorum, log):
+            await member.do(PairVerb.SPLIT)  # a win copies only the pairs that are not mirroring
         monkeypatch.setattr(CopyTask, "run", stall_quorum)
         await quorum.claim()
         await sites.quiet()

@@ -100,8 +100,9 @@ def test_refusal_of_one_pair_refuses_the_whole_group() -> None:
 
 def test_group_swap_accepts_pair_state_except_for_a_claimed_quorum_volume() -> None:
     values = propose(PairRequest(PairVerb.SWAP_RESYNC, B, claim=HOST), quorum=PSUS, data=PAIR)
-    assert {(value.p_serial, value.state, value.source) for value in values.values()} == {
-        (B, PairState.COPY, Side.S_VOL)
+    assert {name: (value.p_serial, value.state, value.source) for name, value in values.items()} == {
+        "quorum": (B, PairState.COPY, Side.S_VOL),
+        "data": (B, PairState.PAIR, Side.P_VOL),  # it has nothing to copy
     }
     assert values["quorum"].is_owned_by(B, HOST) and values["data"].owner is None
     assert refused(PairRequest(PairVerb.SWAP_RESYNC, B, claim=HOST), quorum=PAIR, data=PAIR)[0] is Refusal.MIRRORING
