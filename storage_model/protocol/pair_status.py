@@ -288,11 +288,6 @@ class PairStatus:
         return self.state is PairState.PAIR or self.is_armed
 
     @property
-    def state_label(self) -> str:
-        """The name of the state, without the details of :attr:`state_name`."""
-        return ARMED if self.is_armed else self.state.label
-
-    @property
     def state_name(self) -> str:
         """The state of replication as commands, the web UI and the documentation name it, outside ``pairvol cci``."""
         if self.host_service is HostService.OFFLINE:

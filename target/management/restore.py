@@ -94,7 +94,7 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
         notes=tuple(notes),
         is_aborted=request.abort,
         restored_bytes=restored_bytes,
-        pairs={each.replica.identity.name: each.status().state_label for each in pairs.controls},
+        pairs={each.replica.identity.name: each.replica.state_label for each in pairs.controls},
         wwids=_read_wwids(context, volumes),
         old_wwids=old_wwids,
     )

@@ -706,7 +706,7 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
         is_copying = replica.state is PairState.COPY and replica.is_connected
         if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
             is_protected = replica.protection is Protection.PROTECTED
-            return replace(result, state=control.status().state_label, is_protected=is_protected, warning=warning)
+            return replace(result, state=control.replica.state_label, is_protected=is_protected, warning=warning)
         text = f"waiting: {replica.protection.describe(replica.sites.peer)}"
         if replica.state is not PairState.PAIR:
             text = build_pair_status(replica).state_name

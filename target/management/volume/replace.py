@@ -106,7 +106,7 @@ async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceRe
         result = await site.run(replace_store, _Order(pair.name, request.file, plan.losses))
     context.progress(f"{result.site}: the replica of {result.name} is in {result.file}")
     control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
-    return replace(result, state=control.status().state_label)
+    return replace(result, state=control.replica.state_label)
 
 
 @step("volume.plan-replacement", is_read_only=True)

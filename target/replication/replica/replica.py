@@ -32,7 +32,7 @@ from storage_model.pair.request import needs_new_wwid
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Side
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.pair_json import describe_lost_record
-from storage_model.protocol.pair_status import ImageStatus
+from storage_model.protocol.pair_status import ARMED, ImageStatus
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer, InTransition, Volume, VolumeError
 from target.replication.link.interface import LinkDown, ReplicationLink
@@ -278,6 +278,12 @@ class Replica:
         """True for a quorum volume that shows PSUS and has no owner, so that the next RESERVE races."""
         is_contestable = self.identity.is_won_by_claim and self.record.visible_state is PairState.PSUS
         return is_contestable and self.quorum_owner is None
+
+    @property
+    def state_label(self) -> str:
+        """The name of the pair state in the result of a command."""
+        is_armed = self.identity.is_won_by_claim and self.record.visible_state is PairState.PSUS
+        return ARMED if is_armed else self.state.label
 
     @property
     def awaits_arming(self) -> bool:
