@@ -62,6 +62,7 @@ _DEFAULT_HINTS = {
     Refusal.NOT_ADMIN: "; run pairvol on the array's machine, or add admin = true to its [[access]] rule",
     Refusal.BUSY: "; retry",
     Refusal.RESTORING: "; see pairvol status",
+    Refusal.WRITABLE_SPLIT: "; see pairvol health",
     Refusal.HAS_DATA: "; to discard that data, add --overwrite",
     Refusal.HAS_HOSTS: "; log them out (pairvol status -v lists them), or add --overwrite",
     Refusal.WRONG_DIRECTION: (
