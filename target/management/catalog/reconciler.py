@@ -111,7 +111,10 @@ class Reconciler:
             if await self._attempt(subject, work, problems):
                 waiting.append(subject)
             await asyncio.sleep(0)  # a pass over many volumes must not delay host I/O
-        catalog.progress = Progress(version.digest, tuple(waiting), dict(problems))
+        progress = Progress(version.digest, tuple(waiting), dict(problems))
+        if progress != catalog.progress:
+            self._array.publish_health()  # first, so that the peer's health is current when a command returns there
+        catalog.progress = progress
         await self._attempt(_EXCHANGE, self._exchange, problems)
         await self._attempt(_EXCHANGE, self._forget_removed_volumes, problems)
         self._publish(problems)
