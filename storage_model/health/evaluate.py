@@ -67,9 +67,13 @@ def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, P
     pairs = dict(zip(pairs, mark_shared_names(named), strict=True))
     views = [VolumeView(local, each, pairs.get(each.pair), link, remote.get(each.pair)) for each in local.volumes]
     disks = {view.status.group_name: view for view in views if view.status and view.status.is_won_by_claim}
+    groups: dict[str, list[PairStatus]] = {}
+    for status in pairs.values():
+        groups.setdefault(status.group_name, []).append(status)
     for position, view in enumerate(views):
-        if view.status is not None and view.status.group_name in disks:
-            views[position] = replace(view, quorum_disk=disks[view.status.group_name])
+        if view.status is not None:
+            name = view.status.group_name
+            views[position] = replace(view, quorum_disk=disks.get(name), group=groups[name])
     return views
 
 

@@ -120,11 +120,26 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> t
     return tuple(
         Fix(
             f"{condition}{', to' if condition else 'To'} keep the data of {status.site_of(side)}",
-            format_resync_command(_command_name(status), status.argument_of(side), is_incomplete=is_incomplete),
+            _format_resync(view, status, side),
         )
-        for side, is_incomplete in advise_resync(status).items()
+        for side in advise_resync(status)
         if source in ("", status.site_of(side))
     )
+
+
+def _format_resync(view: VolumeView, status: PairStatus, side: str) -> str:
+    """Return the command that resyncs the pair from ``side``, together with its group if that is possible.
+
+    The other pairs of the group would otherwise resync from their primary, and so mix the data of both sites.
+    """
+    members = [each for each in view.group if each.role is not PairRole.SMPL]
+    is_whole_group = len(members) > 1 and all(
+        each.role is status.role and each.replication_state is not PairState.PSUS and side in advise_resync(each)
+        for each in members
+    )
+    name = status.group_name if is_whole_group else _command_name(status)
+    is_incomplete = any(advise_resync(each)[side] for each in (members if is_whole_group else [status]))
+    return format_resync_command(name, status.argument_of(side), is_incomplete=is_incomplete)
 
 
 def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding]:

@@ -1,5 +1,6 @@
 """One volume as both sites see it: the input of the checks on volumes and pairs."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from storage_model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts, list_candidates
@@ -25,6 +26,8 @@ class VolumeView:
     remote: VolumeFacts | None = None
     quorum_disk: "VolumeView | None" = None
     """The active/passive quorum disk of the volume's group."""
+    group: Sequence[PairStatus] = ()
+    """The status of each pair of the volume's group."""
 
     @property
     def site(self) -> str:
