@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from storage_model.pair.record import PairEpoch, PairRefused
-from storage_model.pair.states import PairRole, Refusal
+from storage_model.pair.states import PairRole, PairState, Refusal
 from target.replication.control.handshake import Handshake
 from target.replication.control.lu_sync import LuSync, SharedUnit
 from target.replication.control.reservations import PairReservations
@@ -59,6 +59,8 @@ class Pair:
             self.last_s_vol_epoch = value.epoch
         if self.replica.wwid != self._wwid:
             self._wwid, self.last_wwid_epoch = self.replica.wwid, value.epoch
+        if value.state is PairState.COPY:
+            self.replica.peer.note_superseded_writes(has_any=False)  # the resync resolves a split brain
         self.resync.start(value)
         self.reservations.on_epoch_applied()
         self.lu_sync.on_epoch_applied()

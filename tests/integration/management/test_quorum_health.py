@@ -120,6 +120,12 @@ async def test_writable_split_of_a_data_volume_is_reported_and_keeps_its_primary
     await check_wins(session)
 
 
+async def test_health_at_the_other_site_is_current_when_a_command_returns(cluster: QuorumSites) -> None:
+    for name in "abcd":  # the periodic sample could hide the bug
+        await cluster.run(f"host add iqn.2026-11.org.example:{name} --near berlin {GROUP}")
+        assert f"example:{name} is not connected" in (await cluster.sites.cli("paris", "health")).output
+
+
 async def test_second_quorum_disk_in_a_group_is_reported(cluster: QuorumSites) -> None:
     group = (await cluster.sites.berlin.status(QUORUM_LUN)).group_name
     await cluster.run(f"volume add second 1M --active-passive --quorum --group {group}")
@@ -212,10 +218,10 @@ async def test_takeover_after_the_owner_has_written_the_split_disk_lets_the_host
     await check_wins(new)
     await cluster.sites.berlin.start()
     await follow_advice(cluster, "paris", "To keep the data of paris")  # the quorum disk has a split brain
-    await until_health(cluster, "paris", "Quorum disk quorum: in sync")
-    await follow_advice(cluster, "paris", "to keep the data of paris")
-    await until_health(cluster, "paris", "^HEALTHY")
+    await until_health(cluster, "paris", "^HEALTHY")  # one command has resynced the whole group
     await check_wins(new)
+    await lose_site(cluster, "berlin")
+    await until_health(cluster, "paris", "Quorum disk quorum: suspended")  # and no longer a split brain
 
 
 @pytest.mark.slow
