@@ -25,7 +25,7 @@ mandb man-db the manual pages in the wheel
 chromium chromium the web UI
 openssl openssl the TLS commands in the documentation
 curl curl the HTTP control interface
-git git upgrades from the previous release
+git git the commit in the version of a build
 mkfs.ext4 e2fsprogs stalled and failing disks
 bindfs bindfs hung mounts
 losetup mount stalled and failing disks

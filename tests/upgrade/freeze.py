@@ -1,5 +1,6 @@
 """Freeze this checkout's formats, code and state in a new directory: ``python -m tests.upgrade.freeze``."""
 
+import argparse
 import ast
 import asyncio
 import datetime
@@ -32,6 +33,7 @@ from tests.upgrade.frozen import (
     CHAP,
     CHAP_HOST,
     CHAP_SECRET,
+    VERSIONS_DIRECTORY,
     WITNESS_PORT,
     Expected,
     FrozenVersion,
@@ -157,14 +159,17 @@ async def _freeze_backups(version: FrozenVersion, scratch: Path, code: Path) -> 
 
 
 def main() -> None:
-    version = FrozenVersion.of(NUMBERS)
+    parser = argparse.ArgumentParser(prog="python -m tests.upgrade.freeze", description=__doc__)
+    parser.add_argument("--into", type=Path, default=VERSIONS_DIRECTORY, help="default: tests/upgrade/versions")
+    directory = parser.parse_args().into
+    version = FrozenVersion.of(NUMBERS, directory)
     if version.path.exists():
         sys.exit(f"{version.path} exists; raise a format number or, if that version was never published, delete it")
     with TemporaryDirectory() as scratch:
         (made := Path(scratch, "frozen")).mkdir()
         asyncio.run(_freeze(FrozenVersion(made), Path(scratch)))
         shutil.copytree(made, version.path)
-    for older in FrozenVersion.list_all()[:-_VERSIONS_WITH_CODE]:
+    for older in FrozenVersion.list_all(directory)[:-_VERSIONS_WITH_CODE]:
         older.code.unlink(missing_ok=True)
     print(f"froze {VERSION} in {version.path}")
 

@@ -60,18 +60,18 @@ class Expected(Stored, frozen=True):
 
 @dataclass(frozen=True)
 class FrozenVersion:
-    """A directory whose name has the format numbers, such as ``state3-link4-witness1-ceph2``."""
+    """A directory whose name has the format numbers, such as ``state5-link7-witness1-ceph2``."""
 
     path: Path
 
     @classmethod
-    def of(cls, numbers: dict[str, int]) -> "FrozenVersion":
-        return cls(VERSIONS_DIRECTORY / "-".join(f"{area}{number}" for area, number in numbers.items()))
+    def of(cls, numbers: dict[str, int], directory: Path = VERSIONS_DIRECTORY) -> "FrozenVersion":
+        return cls(directory / "-".join(f"{area}{number}" for area, number in numbers.items()))
 
     @classmethod
-    def list_all(cls) -> list["FrozenVersion"]:
-        """Return the frozen versions, oldest first."""
-        return sorted(map(cls, VERSIONS_DIRECTORY.glob("state*")), key=lambda each: list(each.numbers.values()))
+    def list_all(cls, directory: Path = VERSIONS_DIRECTORY) -> list["FrozenVersion"]:
+        """Return the frozen versions, oldest first. The repository has none before the first release."""
+        return sorted(map(cls, directory.glob("state*")), key=lambda each: list(each.numbers.values()))
 
     def __str__(self) -> str:
         return self.path.name

@@ -1,12 +1,11 @@
-"""A stored or wire format changes only together with its format number and a new frozen version."""
+"""A stored or wire format changes only together with its format number and a new frozen version.
+
+Until the first version is frozen, formats may change freely.
+"""
 
 import pytest
 
 from storage_model.formats import Message, Stored, Uint16
-from storage_model.management.catalog_version import CatalogVersion
-from target.configuration.config import parse_config
-from target.harness.processes import ROOT
-from target.management.setup.bundle import build_bundle
 from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
 from tests.upgrade.frozen import FrozenVersion
 
@@ -19,8 +18,9 @@ STEPS = {
 }
 
 
-def test_current_format_numbers_are_frozen() -> None:
-    assert FrozenVersion.of(NUMBERS).path.exists(), f"a format number has changed: {FREEZE}"
+def test_current_format_numbers_are_frozen_if_any_version_is() -> None:
+    frozen = FrozenVersion.list_all()
+    assert not frozen or FrozenVersion.of(NUMBERS) in frozen, f"a format number has changed: {FREEZE}"
 
 
 @pytest.mark.parametrize("area", NUMBERS)
@@ -35,10 +35,13 @@ def test_format_is_unchanged_since_its_number_was_frozen(area: str) -> None:
             pytest.fail("\n".join((f"{area} format {NUMBERS[area]} has changed:", *changes, *advice)), pytrace=False)
 
 
-def test_replacement_site_gets_the_key_names_of_the_frozen_version() -> None:
-    config = parse_config((ROOT / "scripts/examples/active-active-a.toml").read_text(), "a.toml")
-    (pair,) = build_bundle(config, {}, CatalogVersion(), {}).drop_ins["volume-data"]["pairs"]
-    assert "active_active" not in pair and pair["stretched"]
+@pytest.mark.parametrize("area", NUMBERS)
+def test_removed_declaration_is_a_change_of_its_area_only(area: str) -> None:
+    frozen = describe_formats()
+    removed = next(line for line in frozen if line.startswith(f"{area} "))
+    current = {line: fact for line, fact in frozen.items() if line != removed}
+    for each in NUMBERS:
+        assert find_changes(frozen, current, each) == ([f"- {removed}"] if each == area else [])
 
 
 def declare(base: type, **fields: object) -> dict:

@@ -1,7 +1,12 @@
-"""This version serves the state directories of each frozen version, and replaces that version under host writes."""
+"""This version serves the state directories of each frozen version, and replaces that version under host writes.
+
+While the repository has no frozen version, the tests use a temporary one of this checkout.
+"""
 
 import asyncio
 import itertools
+import subprocess
+import sys
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,11 +18,12 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.health.report import Level
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import SCHEDULES_VERSION, VERSIONS
+from storage_model.protocol.hello_frames import VERSIONS
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
 from tests.matrix.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host
 from tests.support.backups import read_all
+from tests.upgrade.formats import NUMBERS, describe_formats, find_changes
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,
     ACTIVE_PASSIVE,
@@ -30,15 +36,40 @@ from tests.upgrade.frozen import (
 )
 from tests.upgrade.frozen_backups import FIRST, SECOND, source_and_vault, write
 
-pytestmark = pytest.mark.slow
+# One pytest-xdist worker runs all tests, because they share the fixed ports and the temporary frozen version.
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("upgrade")]
 
-WITH_BACKUPS = [each for each in FrozenVersion.list_all() if each.numbers["link"] >= SCHEDULES_VERSION]
+THIS_CHECKOUT = FrozenVersion(Path("this-checkout"))
+"""The parameter that stands for the fixture ``frozen_checkout``."""
+ALL_VERSIONS = FrozenVersion.list_all()
+VERSIONS_WITH_CODE = [each for each in ALL_VERSIONS if each.code.exists()]
+FREEZE_TIMEOUT_SECONDS = 600
 BLOCK_BYTES = 512
 WRITE_INTERVAL_SECONDS = 0.02
 """The pace of each writer, at which its blocks last for minutes."""
 FROZEN_REGIONS = 8
 """The regions at the start of each volume that have the data of the frozen version."""
 FREE_BLOCKS = range(FROZEN_REGIONS * REGION_BYTES // BLOCK_BYTES, VOLUME_BYTES // BLOCK_BYTES)
+
+
+@pytest.fixture(scope="module")
+def frozen_checkout(tmp_path_factory: pytest.TempPathFactory) -> FrozenVersion:
+    """This checkout, frozen in a temporary directory by the command that freezes a release."""
+    directory = tmp_path_factory.mktemp("versions")
+    command = sys.executable, "-m", "tests.upgrade.freeze", f"--into={directory}"
+    subprocess.run(command, cwd=ROOT, check=True, timeout=FREEZE_TIMEOUT_SECONDS)
+    (version,) = FrozenVersion.list_all(directory)
+    return version
+
+
+def resolve_version(request: pytest.FixtureRequest) -> FrozenVersion:
+    """Return the frozen version that is the parameter of a fixture."""
+    return request.getfixturevalue("frozen_checkout") if request.param == THIS_CHECKOUT else request.param
+
+
+@pytest.fixture(scope="module", params=ALL_VERSIONS or [THIS_CHECKOUT], ids=str)
+def version(request: pytest.FixtureRequest) -> FrozenVersion:
+    return resolve_version(request)
 
 
 @pytest.fixture
@@ -48,7 +79,13 @@ async def sites(tmp_path: Path) -> AsyncIterator[Installation]:
         assert not [each.log for each in installation.programs if "Traceback" in each.log]
 
 
-@pytest.mark.parametrize("version", FrozenVersion.list_all(), ids=str)
+def test_frozen_description_matches_the_formats_whose_number_is_unchanged(version: FrozenVersion) -> None:
+    """The description is the same in each process, so it can be compared with a stored one."""
+    frozen = version.formats.read_text().splitlines()
+    for area, _ in NUMBERS.items() & version.numbers.items():
+        assert find_changes(frozen, describe_formats(), area) == []
+
+
 async def test_frozen_state_is_served_with_the_same_data_wwids_and_reservation(
     sites: Installation, version: FrozenVersion
 ) -> None:
@@ -108,14 +145,15 @@ class Writer:
         assert await self._sites.node.send(site, self._lun, cdb, length=len(written)) == (GOOD, written)
 
 
-@pytest.fixture(scope="module", params=[each for each in FrozenVersion.list_all() if each.code.exists()], ids=str)
+@pytest.fixture(scope="module", params=VERSIONS_WITH_CODE or [THIS_CHECKOUT], ids=str)
 def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[FrozenVersion, Path]:
     """A frozen version, and a directory with its code."""
+    version = resolve_version(request)
     code = tmp_path_factory.mktemp("code")
-    with tarfile.open(request.param.code) as tar:
+    with tarfile.open(version.code) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python lacks it
-        tar.extractall(code)  # noqa: S202 - the archive is part of the repository
-    return request.param, code
+        tar.extractall(code)  # noqa: S202 - tests.upgrade.freeze has made the archive
+    return version, code
 
 
 @pytest.mark.parametrize("order", [("berlin", "paris"), ("paris", "berlin")], ids="-".join)
@@ -151,8 +189,6 @@ async def test_rolling_upgrade_loses_no_write(
             for health in await sites.until_healthy():
                 assert {each.name: each.version for each in health.sites} == versions
                 assert health.level is (Level.HEALTHY if peer_protocol == max(VERSIONS) else Level.AT_RISK)
-            planned = await site.cli("snapshot", "schedule", "aa", "--every=1d", "--keep=1", "--dry-run")
-            assert (f"upgrade {other.site} first" in planned.error) == (peer_protocol < SCHEDULES_VERSION)
             await until_written()
             await active_active.verify(site)
             await active_passive.verify(other)
@@ -195,12 +231,10 @@ async def check_backups_continue(version: FrozenVersion, directory: Path, **root
         assert await read_all(rome, "db") == [FIRST]
 
 
-@pytest.mark.parametrize("version", WITH_BACKUPS, ids=str)
 async def test_frozen_backups_are_restored_and_continued(version: FrozenVersion, tmp_path: Path) -> None:
     await check_backups_continue(version, tmp_path)
 
 
-@pytest.mark.parametrize("old", [each for each in WITH_BACKUPS if each.code.exists()], ids=str, indirect=True)
 @pytest.mark.parametrize("site", ["rome", "oslo"])
 async def test_backups_continue_with_a_frozen_source_or_vault(
     old: tuple[FrozenVersion, Path], site: str, tmp_path: Path
