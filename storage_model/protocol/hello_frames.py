@@ -15,11 +15,7 @@ from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import Frame, FrameType, Payload
 from storage_model.release import Release
 
-SCHEDULES_VERSION = 5
-"""The first version whose catalog can have schedules. Its frames are those of version 4."""
-ARMING_VERSION = 6
-"""The first version whose requests can have ``should_arm``."""
-VERSIONS = (4, SCHEDULES_VERSION, ARMING_VERSION)
+VERSIONS = (7,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
 MAX_HELLO_LENGTH = 2 << 20
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""

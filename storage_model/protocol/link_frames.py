@@ -1,4 +1,4 @@
-"""Wire format of the replication link, version 4.
+"""Wire format of the replication link. ``hello_frames.VERSIONS`` has its version number.
 
 A frame is a 36-byte header and a payload. The big-endian header fields, with sizes in bytes, are: type (1), flags (1),
 pair (2, the receiver's LDEV number), request ID (4), epoch (4), volume byte offset (8), volume byte length (4), payload

@@ -17,10 +17,6 @@ class PeerRelease:
         self.latest = self._stored = store.load_peer_release(serial)
         self._saving = RunningTasks()
 
-    def predates(self, link_protocol: int) -> bool:
-        """Return True if the peer is known to support only earlier versions of the link protocol."""
-        return self.latest is not None and max(self.latest.link_protocols, default=0) < link_protocol
-
     def on_announced(self, release: Release) -> None:
         """Record ``release``, and store it in the background."""
         self.latest = release

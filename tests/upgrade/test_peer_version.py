@@ -4,7 +4,6 @@ import sqlite3
 import sys
 from collections.abc import AsyncIterator
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedS
 from storage_model.errors import UserError
 from storage_model.health.report import Finding, Health, Kind, Level
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import SCHEDULES_VERSION, VERSIONS
+from storage_model.protocol.hello_frames import VERSIONS
 from target.harness.processes import Completed, run_to_end
 from target.harness.waiting import wait_until
 from target.replication.witness.key_file import FILE_NAME, KeyFile
@@ -82,22 +81,6 @@ async def test_other_version_is_a_risk_only_with_another_link_protocol(sites: Ma
         health, finding = await until_reported(site, Kind.VERSIONS_DIFFER)
         assert health.level is Level.AT_RISK
         assert finding.detail == "upgrade berlin, because the next upgrade of paris may cut it off"
-
-
-async def test_schedule_is_refused_until_the_peer_is_upgraded(sites: ManagedSites) -> None:
-    schedule = partial(sites.berlin.manage, "snapshot schedule", name="db", every="1h", keep=1)
-    await sites.berlin.manage("volume add", name="db", size="1M")
-    await upgrade(sites.paris, SCHEDULES_VERSION - 1)
-    await until_reported(sites.berlin, Kind.VERSIONS_DIFFER)
-    with pytest.raises(UserError, match="upgrade paris first"):
-        await schedule()
-    await sites.stop()
-    await sites.berlin.start()
-    with pytest.raises(UserError, match="upgrade paris first"):
-        await schedule()
-    await upgrade(sites.paris, *VERSIONS)
-    await sites.linked()
-    await schedule()
 
 
 @pytest.mark.parametrize(("newer", "older"), [("berlin", "paris"), ("paris", "berlin")])

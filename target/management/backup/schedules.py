@@ -37,7 +37,6 @@ from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.snapshot import SnapshotListRequest
 from storage_model.options.sizes import format_bytes, parse_copy_rate
 from storage_model.options.token import VaultToken
-from storage_model.protocol.hello_frames import SCHEDULES_VERSION
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_volumes
@@ -98,12 +97,9 @@ def _check_can_schedule(context: Context, name: str, schedules: Mapping[str, Sch
     find_volumes(array, name)  # for its advice on an unknown name
     members = list_members(array, name)
     members[0].config.check_not_in_vault()
-    if array.peer is not None:
-        release = array.peer.release.latest
-        if array.peer.release.predates(SCHEDULES_VERSION):
-            raise UserError(f"{peer} runs {release}, which has no schedules", fix=f"upgrade {peer} first")
-        if name in schedules and members[0].pair is None and schedules[name].site != array.config.serial:
-            raise UserError(f"a volume {name} at {peer} has this schedule", fix="end that schedule first")
+    is_local_volume = array.peer is not None and members[0].pair is None
+    if is_local_volume and name in schedules and schedules[name].site != array.config.serial:
+        raise UserError(f"a volume {name} at {peer} has this schedule", fix="end that schedule first")
     if len(schedules.keys() | {name}) > MAX_SCHEDULES:
         raise UserError(f"there are {MAX_SCHEDULES} schedules, which is the limit", fix="put volumes into groups")
     for other, volumes in index_members(array).items():

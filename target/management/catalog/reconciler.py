@@ -31,7 +31,6 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb, Refusal
-from storage_model.protocol.hello_frames import ARMING_VERSION
 from storage_model.protocol.management import Failure
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_sense import SenseKey
@@ -214,14 +213,10 @@ class Reconciler:
             return False
         is_ready = replica.is_connected and replica.has_nothing_prepared and self._is_peer_ready(volume)
         if is_ready and creation.source == control.serial:
-            should_arm = replica.identity.is_won_by_claim and self._can_peer_arm()
+            should_arm = replica.identity.is_won_by_claim
             request = PairRequest(PairVerb.CREATE, control.serial, no_copy=creation.is_empty, should_arm=should_arm)
             await self._change_pair(control, request, should_check_data=not creation.should_overwrite)
         return True
-
-    def _can_peer_arm(self) -> bool:
-        peer = self._array.peer
-        return peer is not None and not peer.release.predates(ARMING_VERSION)
 
     def _is_peer_ready(self, volume: VolumeDropIn) -> bool:
         """Return True if the peer has applied its part of this version, which includes hiding its replica."""

@@ -29,9 +29,7 @@ RpcHandler = Callable[["RpcConnection", str, JsonObject], Awaitable[JsonObject]]
 
 async def reject_call(connection: "RpcConnection", method: str, arguments: JsonObject) -> JsonObject:
     """The handler of an array that has no management service."""
-    raise UserError(
-        "management commands are not available at the peer", fix="wait until the peer has started, or upgrade it"
-    )
+    raise UserError("management commands are not available at the peer", fix="wait until the peer has started")
 
 
 class RpcMessage(Message, frozen=True, omit_defaults=True):

@@ -15,7 +15,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SERIALS
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState
-from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello
+from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, VERSIONS, AdvertisedPair, Hello
 from storage_model.protocol.link_frames import MAX_PAYLOAD_LENGTH, Frame, FrameStream, FrameType, encode_parts
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
@@ -130,10 +130,10 @@ INVALID_HANDSHAKES: dict[str, tuple[Callable[[], bytes | Frame], str]] = {
     "another array": (lambda: hello_of(serial="31000"), "array 31000 is at the other end, but array 30095 is the"),
     "expects another": (lambda: hello_of(peer_serial="31000"), "array 30095 expects array 31000"),
     "itself": (lambda: hello_of(serial=SERIALS["b"]), "array 30096 is at the other end"),
-    "another version": (lambda: hello_of(versions=[7, 9]), "no common version of the link protocol: the refused"),
+    "another version": (lambda: hello_of(versions=[1, 99]), "no common version of the link protocol: the refused"),
     "no version": (lambda: hello_of(versions=[]), "no common version"),
     "infinite version": (lambda: hello_of(versions=[float("inf")]), "HELLO cannot be read"),
-    "half a hello": (lambda: hello_text('{"versions": [4]}'), "HELLO cannot be read"),
+    "half a hello": (lambda: hello_text(f'{{"versions": {list(VERSIONS)}}}'), "HELLO cannot be read"),
     "another format": (lambda: hello_text('{"versions": [3]}'), "no common version of the link protocol: the refused"),
     "pairs of nothing": (lambda: hello_of(pairs=[[1, 2], 3]), "HELLO cannot be read"),
     "not json": (lambda: hello_text("versions=1"), "HELLO cannot be read: not JSON"),

@@ -79,7 +79,6 @@ async def test_split_and_delete_are_accepted_while_busy(pair: Pair, verb: PairVe
 
 @pytest.mark.parametrize("busy", ["a", "b"])
 async def test_swap_with_busy_replica_is_rejected(pair: Pair, busy: str) -> None:
-    """A replica can be busy if an older version left a failed FORMAT UNIT on it."""
     await pair.arm()
     {"a": pair.a, "b": pair.b}[busy].replica.hooks.is_busy = lambda: True
     assert await refusal(pair.b.claim()) is (Refusal.BUSY if busy == "a" else Refusal.NO_VOTE)
