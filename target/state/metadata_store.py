@@ -44,9 +44,9 @@ log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
-_OLDEST_SCHEMA = 3
-"""The oldest schema version that can be opened. Versions 1 and 2 were never released."""
-_MIGRATIONS: tuple[str, ...] = ("",)  # schedules in the catalog, and further kinds of snapshot
+_OLDEST_SCHEMA = 5
+"""The oldest schema version that can be opened. Lower numbers were never released."""
+_MIGRATIONS: tuple[str, ...] = ()
 """SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need no SQL.
 
 The schema version is the format number of the whole state directory. If only another file has changed, add "".
@@ -182,7 +182,7 @@ def get_state_format() -> int:
 def check_state_format(state_dir: Path) -> None:
     """Raise UserError if this version cannot use the state directory. Blocks, and changes nothing.
 
-    Call it before any other file is read, because the errors in a file of a later format would be misleading.
+    Call it before any other file is read, because the errors in a file of another format would be misleading.
     """
     path = state_dir.absolute() / METADATA_FILE
     with suppress(sqlite3.Error, OSError):  # MetadataStore reports these
@@ -199,19 +199,20 @@ def _read_format(database: sqlite3.Connection, path: Path | None) -> int:
     latest = get_state_format()
     if (application, number, tables) == (0, 0, 0):
         return latest
+    rebuild = f"start with an empty state directory, and {_RECREATE_HINT}"
     if application != _APPLICATION_ID:
-        writer, fix = "another program, or pairvol before its first release", "start"
-    elif number < _OLDEST_SCHEMA:
-        writer, fix = "an earlier version of pairvol", "run that version, or start"
+        writer = "another program"
+        fix = rebuild
+    elif number < _OLDEST_SCHEMA:  # a peer of that version cannot connect, so it cannot rebuild this array
+        writer = "an earlier version of pairvol"
+        fix = "run that version, or set up the site again with an empty state directory"
     elif number > latest:
         (version,) = database.execute("SELECT max(version) FROM writer").fetchone()
-        writer, fix = "a later version of pairvol", f"install {version} again or, to downgrade, start"
+        writer = "a later version of pairvol"
+        fix = f"install {version} again or, to downgrade, {rebuild}"
     else:
         return int(number)
-    raise UserError(
-        f"{path}: written by {writer} (format {number}, not {latest}); nothing was changed",
-        fix=f"{fix} with an empty state directory, and {_RECREATE_HINT}",
-    )
+    raise UserError(f"{path}: written by {writer} (format {number}, not {latest}); nothing was changed", fix=fix)
 
 
 class MetadataStore:

@@ -1,4 +1,4 @@
-"""``config check`` and ``health`` report a peer of another version, and a state directory of a later one is refused."""
+"""``config check`` and ``health`` report a peer of another version. A state directory of another format is refused."""
 
 import sqlite3
 import sys
@@ -98,29 +98,45 @@ async def test_both_sites_report_a_refused_version_until_the_fix_is_applied(
     assert Health.decode((await sites[newer].cli("health", "--json")).output).findings == ()
 
 
-async def test_state_directory_of_a_later_format_is_refused_and_left_unchanged(tmp_path: Path) -> None:
-    site = ManagedSite(tmp_path, "berlin")
+async def collect_refusals(directory: Path, format_number: int) -> list[str]:
+    """Return the errors of ``serve``, ``config check`` and ``init`` for a state directory with that format number.
+
+    Each must be one line, and no file may change.
+    """
+    site = ManagedSite(directory, "berlin")
     site.init()
     await upgrade(site, *VERSIONS)
     await site.stop()
     with closing(sqlite3.connect(site.state / "metadata.sqlite")) as database:
-        database.execute("PRAGMA user_version = 1000")
-    (site.state / "config.d/later.toml").write_text("[array]\nkey_of_a_later_version = 1")
+        database.execute(f"PRAGMA user_version = {format_number}")
+    (site.state / "config.d/other.toml").write_text("[array]\nkey_of_another_version = 1")
 
     def read_files() -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in site.state.rglob("*") if path.is_file()}
 
-    before, option = read_files(), f"--state-dir={site.state}"
-    for done in (
+    before = read_files()
+    option = f"--state-dir={site.state}"
+    results = [
         await run_module("target", "serve", option),
         await run_module("target", "config", "check", option),
         await site.pairvol("init"),
-    ):
+    ]
+    for done in results:
         assert done.status == 2 and done.error.count("\n") == 1
-        assert (
-            "written by a later version of pairvol (format 1000, " in done.error and "install 9.9 again" in done.error
-        )
     assert read_files() == before
+    return [done.error for done in results]
+
+
+async def test_state_directory_of_a_later_format_is_refused_and_left_unchanged(tmp_path: Path) -> None:
+    for error in await collect_refusals(tmp_path, 1000):
+        assert "written by a later version of pairvol (format 1000, " in error
+        assert "install 9.9 again" in error
+
+
+async def test_state_directory_of_an_earlier_format_is_refused_and_left_unchanged(tmp_path: Path) -> None:
+    for error in await collect_refusals(tmp_path, 4):
+        assert "written by an earlier version of pairvol (format 4, " in error
+        assert "run that version, or set up the site again with an empty state directory" in error
 
 
 def test_witness_refuses_keys_of_a_later_format(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters
 from target.state import metadata_store
-from target.state.metadata_store import GroupCommit, MetadataStore
+from target.state.metadata_store import GroupCommit, MetadataStore, get_state_format
 
 OWNER = Owner("30095", ITNexus("iqn.2026-11.org.pairvol:host-ä", bytes.fromhex("00023d0000aa"), 2))
 EPOCH = PairEpoch(7, "30095", PairState.COPY, Side.S_VOL, FenceLevel.DATA, True, OWNER, True)
@@ -101,14 +101,14 @@ def test_another_arrays_metadata_is_refused(path: Path) -> None:
         "PRAGMA user_version = 1;",
         "PRAGMA application_id = 7;",
     ],
-    ids=["before the first release", "no number", "no table", "another program"],
+    ids=["no application ID", "no number", "no table", "another program"],
 )
 def test_foreign_database_is_rejected_and_left_unchanged(path: Path, statements: str) -> None:
     database = sqlite3.connect(path)
     database.executescript(statements)
     database.close()
     content = path.read_bytes()
-    message = r"written by another program, .* start with an empty state directory"
+    message = r"written by another program .* start with an empty state directory"
     for _ in range(2):
         with pytest.raises(UserError, match=message) as error:
             MetadataStore(path, "30095")
@@ -279,15 +279,16 @@ async def test_schema_upgrade_is_atomic_and_one_way(path: Path, monkeypatch: pyt
                 assert store.load_pair("quorum0") == RECORDS[1]
                 await store.save_peer_identity("30096", "beef")
                 assert store._fetch_one("SELECT hue FROM peer") == ("red",)
-    with pytest.raises(UserError, match=rf"a later version .*\(format 5, not 4\).* install {re.escape(VERSION)} again"):
+    numbers = f"format {get_state_format() + 1}, not {get_state_format()}"
+    with pytest.raises(UserError, match=rf"a later version .*\({numbers}\).* install {re.escape(VERSION)} again"):
         MetadataStore(path, "30095")
 
 
 def test_state_of_an_earlier_format_is_rejected_and_left_unchanged(path: Path) -> None:
     with MetadataStore(path, "30095") as store:
-        store._database.execute("PRAGMA user_version = 2")
+        store._database.execute("PRAGMA user_version = 4")
     content = path.read_bytes()
-    with pytest.raises(UserError, match=r"an earlier version of pairvol \(format 2, not 4\).* run that version, or"):
+    with pytest.raises(UserError, match=r"an earlier version of pairvol \(format 4, not \d+\).* run that version, or"):
         MetadataStore(path, "30095")
     assert path.read_bytes() == content
 
