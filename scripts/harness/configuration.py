@@ -47,7 +47,7 @@ class PairSpec:
             volume=self.name,
             fence=self.fence,
             copy_rate=self.copy_rate,
-            stretched=self.stretched or None,
+            active_active=self.stretched or None,
             reads="lease" if self.stretched and self.leased else None,
             group=self.group or None,
         )

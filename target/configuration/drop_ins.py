@@ -16,7 +16,6 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import parse_size
-from target.configuration.pairs import PairConfig
 from target.configuration.schema import Document
 
 _IDENTIFYING_KEYS = {"volumes": "name", "pairs": "name", "portal_groups": "tag"}
@@ -79,7 +78,6 @@ def _merge_entries(entries: list[Document], changes: list[Document], key: str) -
 def _merge_table(table: Document, changes: Document) -> Document:
     """Return ``table`` with ``changes``, and without the keys that a changed key excludes."""
     excluded = {key.removesuffix("_file") + "_env" for key in changes if key.endswith("_file")}
-    excluded |= {name for former, name in PairConfig.renamed_keys.items() if former in changes}
     if not _BACKING_STORE_KEYS.isdisjoint(changes):
         excluded |= _BACKING_STORE_KEYS
     return {key: value for key, value in table.items() if key not in excluded} | changes

@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 from msgspec import field
 
@@ -50,8 +50,6 @@ class PairConfig(Table, frozen=True, kw_only=True):
     fence level `"never"`."""
     uses_read_lease: Annotated[bool, _READS, RecordedAs("reads")] = field(name="reads", default=False)
     """The [read mode](active-active.md#read-modes) of an active/active pair: `"confirmed"` or `"lease"`."""
-
-    renamed_keys: ClassVar = {"stretched": "active_active"}
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:

@@ -26,11 +26,6 @@ class LinkTlsConfig(NamedTuple):
 class RemoteCopyConfig(Table, frozen=True, kw_only=True):
     """The settings of the replication link. The array with the lower serial number connects; the other listens."""
 
-    removed_keys = dict.fromkeys(
-        ("key_file", "key_env", "second_key_file", "second_key_env"),
-        "replace it with certificate_file, private_key_file and ca_file, because only TLS authenticates the link",
-    )
-
     listen: Annotated[Address, ADDRESS]
     """The local address of the link."""
     peer: Annotated[Address, ADDRESS]

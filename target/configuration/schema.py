@@ -19,7 +19,7 @@ from enum import Enum, auto
 from functools import cache
 from pathlib import PurePath
 from types import UnionType
-from typing import Annotated, Any, ClassVar, TypeAlias, TypeVar, get_args, get_origin
+from typing import Annotated, Any, TypeAlias, TypeVar, get_args, get_origin
 
 from msgspec import NODEFAULT, Meta, ValidationError, convert, structs
 
@@ -125,10 +125,6 @@ class Table(FrozenStruct, frozen=True, kw_only=True):
     """The base class of the sections."""
 
     origin: Annotated[Origin, NOT_A_KEY] = Origin("command line")
-    removed_keys: ClassVar[Mapping[str, str]] = {}
-    """The fix for each former key that the user must replace, and not just delete."""
-    renamed_keys: ClassVar[Mapping[str, str]] = {}
-    """The current name of each former key that is still accepted. If a table has both, the current one counts."""
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:
@@ -192,12 +188,6 @@ def read_table(table: type[_Table], values: Any, origin: Origin, position: int =
     """Validate the TOML table ``values`` and return it as a ``table``. Raises UserError."""
     if not isinstance(values, dict):
         raise UserError(f"{origin.source}: [{origin.table}] must be a table")
-    for name, fix in table.removed_keys.items():
-        if name in values:
-            raise UserError(f"{origin.label(name)} is not a known key", fix=fix)
-    for former, name in table.renamed_keys.items():
-        if former in values:
-            values = {name: values[former]} | {key: value for key, value in values.items() if key != former}
     origin = replace(origin, given_keys=frozenset(values))
     values = table.implicit_values(values, position) | values
     result = table(origin=origin, **read_keys(list_keys(table), values, origin))

@@ -343,7 +343,7 @@ class StretchedCluster:
         await scenario.take_over(random.randrange(40))
 
     async def _replace_state(self, array: SimulatedArray) -> None:
-        """Restart an array with an old backup, a copy of an old volume, no state, or a file without ``stretched``."""
+        """Restart an array with an old backup, a copy of an old volume, no state, or ``active_active`` omitted."""
         self.set_think_time(0.3)
         await asyncio.sleep(1.0)
         image = array.image()

@@ -119,8 +119,7 @@ def _describe(module: ModuleType, name: str, value: Any) -> Iterator[Fact]:
         if issubclass(value, Stored | Message):
             yield from describe_record(value)
         elif issubclass(value, Table):  # drop-ins are stored configuration
-            keys = *value.__struct_encode_fields__, *value.renamed_keys
-            yield from (Fact(name, f".{key}: key", is_optional=True) for key in keys)
+            yield from (Fact(name, f".{key}: key", is_optional=True) for key in value.__struct_encode_fields__)
         elif issubclass(value, IntEnum | IntFlag) and value.__module__.startswith("storage_model"):
             yield from _describe_enum(value)
     elif isinstance(value, inspect.Type):

@@ -220,8 +220,7 @@ class VolumeDropIn:
 
     def _render_pair(self, settings: VolumeSettings, origin: Change) -> Document:
         pair = {"name": self.name, "volume": self.name, "group": settings.group, "fence": settings.fence}
-        # Earlier versions know only the former name of active_active.
-        return {"catalog": origin._asdict(), "pairs": [pair | {"stretched": settings.mode is Mode.STRETCHED}]}
+        return {"catalog": origin._asdict(), "pairs": [pair | {"active_active": settings.mode is Mode.STRETCHED}]}
 
     # Changes
 

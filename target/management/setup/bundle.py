@@ -108,7 +108,6 @@ def build_bundle(
         volume = {key: value for key, value in volumes[pair["volume"]].items() if key not in _LOCAL_VOLUME_KEYS}
         name = f"volume-{volume['name']}"
         origin = {key: value for key, value in drop_ins.get(name, {}).items() if key == "catalog"}
-        pair["stretched"] = pair.pop("active_active")  # earlier versions know only the former name
         bundle.drop_ins[name] = {**origin, "volumes": [volume], "pairs": [pair]}
     if "admin" in drop_ins:
         bundle.drop_ins["admin"] = {

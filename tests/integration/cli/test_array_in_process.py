@@ -258,7 +258,7 @@ async def test_power_loss_is_remembered_after_a_failed_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_step: str
 ) -> None:
     """The array would otherwise take part in a tiebreak without the writes that were in its page cache."""
-    stretched = config(tmp_path, VOLUME.format(0), PAIR, "stretched = true\n", WITNESS)
+    stretched = config(tmp_path, VOLUME.format(0), PAIR, "active_active = true\n", WITNESS)
     with MetadataStore(tmp_path / "metadata.sqlite", "30095") as store:
         store.record_startup("an earlier boot")
     with monkeypatch.context() as patch:

@@ -26,7 +26,7 @@ NODE = ITNexus("iqn.2026-11.org.example:node", bytes(6))
 SITE = """
 array = {{ site = "{site}", serial = "{serial}", portals = ["127.0.0.1:0"], state_dir = "{state}" }}
 volumes = [{{ name = "db", size = "1MiB", file = "{state}/db.img" }}]
-pairs = [{{ name = "db", volume = "db", stretched = true }}]
+pairs = [{{ name = "db", volume = "db", active_active = true }}]
 [remote_copy]
 listen = "127.0.0.1:{port}"
 peer = "127.0.0.1:{peer[port]}"

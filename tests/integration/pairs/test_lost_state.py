@@ -153,7 +153,7 @@ async def test_rebuilt_array_serves_nothing_until_it_is_paired_again(tmp_path: P
 
 @pytest.mark.slow
 async def test_witness_reveals_a_rebuilt_array_whose_pairs_are_added_by_reloads(tmp_path: Path) -> None:
-    sections = VOLUME.format(2), PAIR, "stretched = true\n"
+    sections = VOLUME.format(2), PAIR, "active_active = true\n"
     async with WitnessProcess(tmp_path) as witness:
         await witness.until_serving()
         async with PairOfArrays(tmp_path, (DATA,), witnesses=witness.urls) as arrays:

@@ -71,7 +71,7 @@ async def test_whole_group_is_offline_until_a_reload_finds_it_usable(tmp_path: P
             await arrays.mirroring(lun)
         await b.stop()
         if fault == "stretched":
-            b.config.write_text(text.replace("stretched = true", ""))
+            b.config.write_text(text.replace("active_active = true", ""))
         else:
             file.rename(tmp_path / "away")
         await b.start()

@@ -15,7 +15,7 @@ from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
-STRETCHED = "stretched = true\n"
+STRETCHED = "active_active = true\n"
 
 
 @pytest.fixture

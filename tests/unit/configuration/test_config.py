@@ -12,7 +12,7 @@ from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel
 from target.cli.table import load_commands
 from target.configuration.access import AccessConfig
-from target.configuration.config import ArrayConfig, check_iqn, config_document, parse_config, serial_from_iqn
+from target.configuration.config import ArrayConfig, check_iqn, parse_config, serial_from_iqn
 from target.configuration.monitoring import EventsConfig
 from target.configuration.options import list_settings, parse_volume_option
 from target.configuration.pairs import PairConfig
@@ -483,22 +483,14 @@ def test_invalid_copy_rate_is_rejected(rate: str) -> None:
         parse_config(GOOD.replace('volume = "quorum"', f'volume = "quorum"\ncopy_rate = "{rate}"', 1), "f")
 
 
-@pytest.mark.parametrize("key", ["active_active", "stretched"])
-def test_active_active_is_also_read_by_its_former_name_but_shown_by_the_current_one(key: str) -> None:
-    text = GOOD.replace('volume = "data-70"\n\n[events]', f'volume = "data-70"\n{key} = true\n\n[events]')
-    config = parse_config(text + '[witness]\nendpoints = ["http://127.0.0.1:2379"]\n', "f")
-    shown = config_document(config)["pairs"][1]
-    assert shown["active_active"] is True and "stretched" not in shown
-
-
 def test_read_lease_requires_a_stretched_pair() -> None:
     stretched = GOOD.replace('volume = "data-70"\n\n[events]', 'volume = "data-70"\n{}\n\n[events]')
     witness = '[witness]\nendpoints = ["http://127.0.0.1:2379"]\n'
-    (_, pair) = parse_config(stretched.format('stretched = true\nreads = "lease"') + witness, "f").pairs
+    (_, pair) = parse_config(stretched.format('active_active = true\nreads = "lease"') + witness, "f").pairs
     assert pair.is_stretched and pair.uses_read_lease
     for option, error in (
         ('reads = "lease"', "requires active_active = true"),
-        ('stretched = true\nreads = "x"', "or lease"),
+        ('active_active = true\nreads = "x"', "or lease"),
     ):
         with pytest.raises(UserError, match=error):
             parse_config(stretched.format(option) + witness, "f")

@@ -96,7 +96,7 @@ ceph_user = "u"
 name = "a"
 volume = "a"
 copy_rate = "unlimited"
-stretched = true
+active_active = true
 reads = "lease"
 [[access]]
 addresses = ["192.0.2.0/24"]
@@ -169,8 +169,3 @@ def test_rendered_configuration_parses_to_the_same_one() -> None:
     for text in (EVERY_KEY, *examples):
         config = parse_config(text, "/etc/a.toml")
         assert parse_document(config_document(config), "/etc/a.toml") == config
-
-
-def test_drop_in_with_the_former_name_of_a_key_overrides_its_current_name() -> None:
-    base, drop_in = {"pairs": [{"name": "p", "active_active": True}]}, {"pairs": [{"name": "p", "stretched": False}]}
-    assert merge_drop_ins(base, {"volume-p": drop_in}, "/state") == drop_in

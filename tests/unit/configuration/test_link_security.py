@@ -51,14 +51,6 @@ def test_invalid_settings_give_the_exact_error(more: dict[str, object], line: st
     assert str(error.value) == f"dir/f.toml: {line}"
 
 
-@pytest.mark.parametrize("key", ["key_file", "key_env", "second_key_file", "second_key_env"])
-def test_shared_key_is_rejected_so_that_the_link_does_not_run_unprotected(key: str) -> None:
-    with pytest.raises(
-        UserError, match=f"remote_copy.{key} is not a known key; .*certificate_file, private_key_file and ca_file"
-    ):
-        parse(**{key: "LINK_KEY"})
-
-
 def secured(directory: Path, **more: object) -> RemoteCopyConfig:
     return read_table(RemoteCopyConfig, {**BASE, **more}, Origin(str(directory / "f.toml"), "remote_copy"))
 

@@ -63,7 +63,7 @@ def test_every_recorded_setting_is_compared() -> None:
         ('file = "d.img"', 'file = "d.img"\nblock = 4096', "b.toml: volumes[1].block = 4096, but pair p1"),
         ('file = "d.img"', 'file = "d.img"\nphysical = 4096', "volumes[1].physical = 4096, but pair p1"),
         ('file = "d.img"', 'file = "d.img"\nprovisioning = "full"', 'provisioning = "full", but pair p1'),
-        ('volume = "d"', 'volume = "d"\nstretched = true', "pairs[1].active_active = true, but pair p1"),
+        ('volume = "d"', 'volume = "d"\nactive_active = true', "pairs[1].active_active = true, but pair p1"),
         ('name = "p1"', 'name = "p2"',
          'b.toml: [[pairs]] has no p1, but this array holds a replica of that pair in state PAIR'),
         ('[[pairs]]\nname = "p0"\nvolume = "q"\ngroup = "g"\n', "", '(name = "p0", volume = "q")'),
