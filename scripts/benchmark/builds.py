@@ -9,8 +9,6 @@ from storage_model.errors import UserError
 from target.harness.arrays import Program
 
 _ProgramT = TypeVar("_ProgramT", bound=Program)
-_FORMER_COMMANDS = {"serve": ["pairvol-array"], "shim": ["pairvol-shim"], "cci": ["pairctl"]}
-"""The executables that older builds have instead of these subcommands. Their ``pairctl`` has all others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +29,8 @@ class Build:
         """Return the command line that runs ``pairvol`` with ``arguments`` in this build."""
         if self.bin_directory is None:
             return sys.executable, "-m", "target", *arguments
-        words = ["pairvol", *arguments]
-        if (self.bin_directory / "pairvol-array").exists():
-            words[:2] = _FORMER_COMMANDS.get(words[1], ["pairctl", words[1]])
-        program = str(self.bin_directory / words[0])
-        return "env", "--unset=PYTHONPATH", program, *words[1:]  # PYTHONPATH names this checkout
+        program = str(self.bin_directory / "pairvol")
+        return "env", "--unset=PYTHONPATH", program, *arguments  # PYTHONPATH names this checkout
 
     def select(self, program: _ProgramT) -> _ProgramT:
         """Make an array or a shim run the code of this build, and return it."""

@@ -48,17 +48,12 @@ CCI_NAMES = tuple("paircreate pairsplit pairresync pairdisplay pairvolchk paircu
 """The commands of ``pairvol cci``, each of which also works as the name of a symbolic link to ``pairvol``."""
 
 REPLACEMENTS = {
-    "array": "status -v",
     "watch": "status --watch",
     "create": "volume add",
     "delete": "volume set NAME --local",
-    "rate": "pair throttle",
     "failover": "pair takeover",
     "start": "serve",
     "version": "--version",
-    "link": "site set, site rekey or site reconnect",
-    "portal": "site set --portal",
-    "grant": "site list --credentials, site rekey or site revoke",
     "volume replace": "volume move",
     "volume create": "volume add",
     "volume delete": "volume remove",
@@ -94,7 +89,7 @@ REPLACEMENTS = {
     **{name: f"cci {name}" for name in CCI_NAMES},
     **{name: f"cci pair{name}" for name in ("display", "volchk", "curchk", "evtwait")},
 }
-"""The command to suggest for a former command, or for one that other software has."""
+"""The command to suggest for one that a user may guess, or that other software has."""
 
 
 def load_commands(*words: str) -> list[Command]:

@@ -15,10 +15,7 @@ MAX_REMOVED_VOLUMES = 128
 
 
 class LunRecord(NamedTuple):
-    """The numbers of one volume. ``file`` is its configured file, which identifies a renamed volume.
-
-    The JSON form, a list, must stay readable. It is read before the metadata, which has the state directory's version.
-    """
+    """The numbers of one volume. ``file`` is its configured file, which identifies a renamed volume."""
 
     name: str
     lun: int

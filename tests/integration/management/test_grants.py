@@ -1,4 +1,4 @@
-"""``pairvol grant``, ``witness remove``, and the return of a site whose certificate was revoked."""
+"""The credentials of the sites, ``witness remove``, and the return of a site whose certificate was revoked."""
 
 import shutil
 from functools import partial

@@ -13,7 +13,7 @@ import pytest
 
 from scripts.benchmark import __main__ as command
 from scripts.benchmark import operations, scale
-from scripts.benchmark.builds import THIS_BUILD, Build
+from scripts.benchmark.builds import THIS_BUILD
 from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
@@ -65,15 +65,6 @@ def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp
     assert rows[near].ratio == pytest.approx(rows[near].iops / rows[near].reference_iops, abs=0.01)
     assert rows[distant].median_us > ROUND_TRIP_SECONDS * 1e6 and rows[distant].reference_iops == 500
     assert processes_in(directory) == [] and list(directory.iterdir()) == []
-
-
-def test_older_build_is_run_by_its_former_executables(tmp_path: Path) -> None:
-    for name in ("pairvol", "pairvol-array"):
-        (tmp_path / name).touch()
-    build = Build.installed_in(tmp_path)
-    assert [
-        " ".join(build.get_command(*line.split())[2:]) for line in ("serve", "cci pairvolchk", "snapshot list")
-    ] == [f"{tmp_path}/{line}" for line in ("pairvol-array", "pairctl pairvolchk", "pairctl snapshot list")]
 
 
 def test_other_build_runs_without_the_modules_of_this_checkout(

@@ -14,7 +14,7 @@ from target.cli.table import NOUNS, REPLACEMENTS, WORDS, load_commands
         ("staus", "unknown command 'staus': did you mean status? (pairvol has demo, serve, shim, "),
         ("pair slpit db", "unknown command 'pair slpit': did you mean split? (pairvol pair has split, resync, "),
         ("watch db", "unknown command 'watch'; use pairvol status --watch\n"),
-        ("-a DIR rate db 1M", "unknown command 'rate'; use pairvol pair throttle\n"),
+        ("-a DIR failover db", "unknown command 'failover'; use pairvol pair takeover\n"),
         ("volchk db", "; use pairvol cci pairvolchk\n"),
         ("horctakeover -g shop", "; use pairvol cci horctakeover\n"),
         ("volume replace db", "unknown command 'volume replace'; use pairvol volume move\n"),

@@ -42,6 +42,6 @@ def test_freed_lun_is_reused_only_after_many_removals() -> None:
     assert luns == [*range(MAX_REMOVED_VOLUMES + 2), 0] and len(site.history) == MAX_REMOVED_VOLUMES + 1
 
 
-def test_history_of_an_earlier_version_is_not_reported_as_damaged(tmp_path: Path) -> None:
+def test_history_is_read_from_the_state_directory(tmp_path: Path) -> None:
     (tmp_path / "luns.json").write_text('[["db", 3, 4, null, true]]')
     assert DropInStore(tmp_path).read_lun_history() == (LunRecord("db", 3, 4, None, is_removed=True),)
