@@ -325,11 +325,10 @@ async def test_win_does_not_replace_data_with_the_writes_of_a_split_secondary(cl
 
 
 async def test_secondary_learns_that_a_data_volume_has_suspended_the_armed_disk(cluster: Cluster) -> None:
-    cluster.a.enable_auto_resync(lambda seconds: sleep(3600))
+    cluster.a.enable_auto_resync(lambda seconds: sleep(100 * seconds))
     cluster.b.members["data"].disk.volume.fail("write")
     with pytest.raises(ReplicationRefused):
         await cluster.a.members["data"].write(0, "refused")
-    await sleep(1)
     await cluster.quiet()
     assert [each.control.status().state for each in cluster.disks.values()] == [PairState.PSUE] * 2
 
