@@ -362,7 +362,7 @@ class IscsiPortal:
         """Return True if the session ``shim`` may arbitrate for ``host``, whose own session may have ended.
 
         A host's own shim serves no other host, and no other shim serves that host. Under other access rules, a shim
-        serves the hosts that log in from its address.
+        serves the hosts that log in from its address. A read-only shim serves only read-only hosts.
         """
         shim_session = self.find_session(shim)
         if shim_session is None or not is_shim_name(shim.initiator_name):
@@ -371,7 +371,9 @@ class IscsiPortal:
         if host_session is not None and host_session.host != shim_session.host:
             return False
         rule = self.access.find_rule(host.initiator_name, shim_session.host)
-        return rule is not None and rule.shim == shim_session.mask.shim
+        if rule is None or rule.shim != shim_session.mask.shim:
+            return False
+        return not shim_session.mask.read_only or (rule.mask is not None and rule.mask.read_only)
 
     def find_session(self, nexus: ITNexus) -> PortalConnection | None:
         return self.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))

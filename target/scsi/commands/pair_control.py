@@ -142,10 +142,10 @@ def _authorize(context: CommandContext, command: PairControlOut) -> PairControlO
     Pair control ignores reservations and can overwrite the volume, so it would let a fenced host roll a volume back.
     """
     server, nexus = context.server, context.task.nexus
-    if server.is_read_only(nexus):
-        raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
     if server.permits(nexus, Privilege.CONTROL_PAIRS) or _is_shim_arbitration(context, command):
         return command
+    if server.is_read_only(nexus):
+        raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
     if command.service_action is PairOut.SPLIT and not command.options:
         return _authorize_split_by_owner(context, command)
     raise _map_refusal(Refusal.NOT_ADMIN)

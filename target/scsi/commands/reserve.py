@@ -68,6 +68,8 @@ async def reserve(context: CommandContext) -> TaskOutcome:
     if _bypasses_arbitration(context):
         lu.conflict_log.log_bypassed_shim(task.lun, task.nexus)
         return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)
+    if lu.pair is not None and lu.pair.is_quorum and context.server.is_read_only(task.nexus):
+        return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)  # the host cannot win, and must not lock out its site
     async with lu.aptpl.lock:
         if not lu.reservation.reserve(task.nexus):
             return reservation_conflict(context)

@@ -12,6 +12,7 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
+from storage_model.nexus import ITNexus
 from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim, name_shim
 from tests.support.pair_of_arrays import BLOCK, write_cdb
@@ -158,3 +159,16 @@ async def test_refused_shim_prints_one_line_with_the_fix(lab: QuorumSites) -> No
     await assert_shim_fails("has no active/passive quorum disk", token)
     await lab.run("host remove node1")
     await assert_shim_fails("refused the token: authorization failure", token)
+
+
+async def test_reserve_of_a_read_only_host_conflicts_and_leaves_no_reservation(lab: QuorumSites) -> None:
+    node1 = await lab.add_host("node1", "berlin")
+    node2 = await lab.add_host("node2", "berlin")
+    await lab.run("host set node1 --read-only --force")
+    assert await send(await node1.log_in(), RESERVE_6) == RESERVATION_CONFLICT
+    assert await send(await node2.log_in(), RESERVE_6) == GOOD
+
+    control = await replace(node1, iqn=name_shim(node1.iqn)).log_in(lab.sites.berlin)
+    claim = encode_claim(ITNexus(node1.iqn, b"\x80" * 6))
+    withdraw = PairControlOut(PairOut.WITHDRAW, parameter_list_length=len(claim))
+    await send_pair_control(control, QUORUM_LUN, withdraw, claim, TIMEOUT_SECONDS)
