@@ -13,10 +13,11 @@ from initiator_shim.control_session import ControlSession
 from initiator_shim.event_bus import EventBus
 from initiator_shim.initiator.session_errors import LoginRefused, SessionError, access_rule_hint
 from initiator_shim.initiator.transport import discover
-from initiator_shim.pair_client import PairRefused, report_pair_status
+from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
 from initiator_shim.portal import DecisionListener, ShimPortal
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
+from storage_model.options.token import ShimToken
 from storage_model.process.service import sd_notify
 from storage_model.process.standard_streams import print_checked
 from storage_model.process.tcp import log_accept_failures
@@ -94,6 +95,8 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
     units = [(control, lun) for control in controls for lun in control.luns]
     for control, lun in units:
         if await _needs_arbitration(control, lun):
+            if config.token is not None:
+                await _check_can_win(config.token, control, lun)
             return
     if config.token is not None:
         raise UserError(
@@ -110,6 +113,16 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
         " volume, and add it to the shim's access rule",
         config.array,
     )
+
+
+async def _check_can_win(token: ShimToken, control: ControlSession, lun: int) -> None:
+    """Raise UserError if the token's host is read-only. The shim logs in under the access rule of that host."""
+    report = await report_array(control, lun, _STATUS_TIMEOUT_SECONDS)
+    if report.is_read_only:
+        raise UserError(
+            f"host {token.host} is read-only, so it cannot win the quorum disk and needs no shim",
+            fix=f"run pairvol host set {token.host} --no-read-only, or log in to the array directly",
+        )
 
 
 async def _needs_arbitration(control: ControlSession, lun: int) -> bool:

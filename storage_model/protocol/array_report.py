@@ -68,3 +68,5 @@ class ArrayReport(Message, frozen=True):
     """Whether the replication link is up. None if the array has no peer, or the requester sees only some LUNs."""
     pairs_missing_at_peer: tuple[str, ...] = ()
     health: Health = Health()
+    is_read_only: bool = False
+    """True if the access rule of the requester is read-only."""

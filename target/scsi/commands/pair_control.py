@@ -54,7 +54,9 @@ async def pair_control_in(context: CommandContext) -> TaskOutcome:
     """Execute REPORT PAIR STATUS (step 113 of patent Figure 5), REPORT ARRAY or REPORT PAIR NAMES."""
     action, allocation_length = decode_pair_control_in(context.cdb)
     if action is PairIn.REPORT_ARRAY:
-        return context.data_in(context.server.build_report(context.task.nexus).encode(), allocation_length)
+        nexus = context.task.nexus
+        report = replace(context.server.build_report(nexus), is_read_only=context.server.is_read_only(nexus))
+        return context.data_in(report.encode(), allocation_length)
     if action is PairIn.REPORT_PAIR_NAMES:
         return context.data_in(encode_pair_names(_list_pair_names(context)), allocation_length)
     pair = context.lu.pair

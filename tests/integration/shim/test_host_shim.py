@@ -172,3 +172,11 @@ async def test_reserve_of_a_read_only_host_conflicts_and_leaves_no_reservation(l
     claim = encode_claim(ITNexus(node1.iqn, b"\x80" * 6))
     withdraw = PairControlOut(PairOut.WITHDRAW, parameter_list_length=len(claim))
     await send_pair_control(control, QUORUM_LUN, withdraw, claim, TIMEOUT_SECONDS)
+
+
+async def test_shim_of_a_read_only_host_does_not_start(lab: QuorumSites) -> None:
+    node1 = await lab.add_host("node1", "berlin")
+    node2 = await lab.add_host("node2", "berlin")
+    assert await send(await node2.log_in(), RESERVE_6) == GOOD
+    await lab.run("host set node1 --read-only --force")
+    await assert_shim_fails(f"is read-only.*pairvol host set {NODE} --no-read-only", node1.token)
