@@ -54,7 +54,7 @@ def check_group_member(view: VolumeView) -> Iterator[Finding]:
     elif view.is_replicating and {disk.role, view.status.role} == {PairRole.P_VOL, PairRole.S_VOL}:
         site = disk.site_of("p")
         text = f"the primary is not at {site}, which has that of the quorum disk {disk.volume_name}"
-        fix = Fix("To move it", f"pairvol pair swap {view.status.selector} --to {disk.argument_of('p')}")
+        fix = Fix("To move it", f"pairvol pair swap {view.status.pair_name} --single --to {disk.argument_of('p')}")
         yield view.report(Kind.GROUP_DIVIDED, text, f"an owner at {site} cannot write to it there", fix)
 
 

@@ -33,7 +33,7 @@ def add_name(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> N
     """Add NAME, which selects the pairs of a volume or a group."""
     text = "name of a volume or a group" + (" (default: all)" if is_optional else "")
     parser.add_argument("name", nargs="?" if is_optional else None, metavar="NAME", help=text)
-    parser.add_argument("--single", action="store_true", help="only the volume NAME, if its group has the same name")
+    parser.add_argument("--single", action="store_true", help="only the volume NAME, and not its group")
     parser.set_defaults(group=None, pair=None)
 
 

@@ -68,6 +68,7 @@ example:
   pairvol pair resync db --from berlin --force"""
 _SWAP_EPILOG = """\
 Both sites must be connected, and no data is lost. Hosts of an active/passive volume must then use the new primary site.
+A group that has an active/passive quorum disk moves as a whole, unless you add --single.
 
 example:
   pairvol pair swap db --to paris"""
@@ -77,7 +78,7 @@ If it returns with such writes, it keeps them until you choose the data to keep 
 If both sites are connected, this command is the same as pairvol pair swap.
 
 No host can win an active/passive quorum disk without the other site, so name its owner with --owner. The disk's group
-moves with it. To change the owner while that site is still lost, repeat the command.
+moves as a whole, unless you add --single. To change the owner while that site is still lost, repeat the command.
 
 example:
   pairvol pair takeover cluster --force --owner node2"""
@@ -106,14 +107,15 @@ Operation = Callable[[IscsiSession, list[PairUnit], argparse.Namespace, Reporter
 def _on_selected(operation: Operation, *, follows_quorum_disk: bool = False) -> Runner:
     """Return a runner that also prints the volumes as they are after a successful ``operation``.
 
-    With ``follows_quorum_disk``, an active/passive quorum disk selects its group, whose data its owner needs.
+    With ``follows_quorum_disk``, a volume selects its whole group if that has an active/passive quorum disk.
     """
 
     async def run(session: IscsiSession, args: argparse.Namespace) -> int:
         units = await find_selected(session, args)
         if follows_quorum_disk and not args.single:
-            groups = {unit.status.group_name for unit in units if unit.status.is_won_by_claim}
-            units = await add_group_members(session, units, args, groups)
+            members = await add_group_members(session, units, args, {unit.status.group_name for unit in units})
+            if any(unit.status.is_won_by_claim for unit in members):
+                units = members
         exit_status = await operation(session, units, args, Reporter(args.verb.split()[-1], print_error))
         if exit_status == OK and not getattr(args, "dry_run", False):
             await _print_volumes(session, units, args)

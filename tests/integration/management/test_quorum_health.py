@@ -134,6 +134,18 @@ async def test_second_quorum_disk_in_a_group_is_reported(cluster: QuorumSites) -
     await until_health(cluster, "berlin", "^HEALTHY")
 
 
+async def test_swap_and_takeover_of_a_data_volume_move_the_group_of_its_quorum_disk(cluster: QuorumSites) -> None:
+    session = await (await cluster.add_host("node1", "berlin", GROUP)).log_in()
+    await cluster.run("pair swap data --to paris")
+    for lun in (QUORUM_LUN, DATA_LUN):
+        assert (await cluster.sites.paris.status(lun)).role is PairRole.P_VOL
+    await until_health(cluster, "berlin", "^HEALTHY")
+
+    await lose_site(cluster, "paris")
+    await cluster.run("pair takeover data --force --owner node1")
+    await check_wins(session)
+
+
 @pytest.mark.slow
 async def test_advice_repairs_each_state_in_which_no_host_could_continue(cluster: QuorumSites) -> None:
     await cluster.run("cci pairsplit -S -d quorum")
@@ -142,7 +154,7 @@ async def test_advice_repairs_each_state_in_which_no_host_could_continue(cluster
     await follow_advice(cluster, "berlin", "To arm it")
     await until_health(cluster, "berlin", "^HEALTHY")
 
-    await cluster.run("pair swap data --to paris")
+    await cluster.run("pair swap data --single --to paris")
     await until_health(cluster, "berlin", "^AT RISK: data: the primary is not at berlin")
     await follow_advice(cluster, "berlin", "To move it")
     await until_health(cluster, "berlin", "^HEALTHY")
@@ -314,7 +326,7 @@ async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites)
         ("pair takeover cluster --force --owner node1", f"that host's shim uses berlin; use {choice}"),
         ("pair takeover cluster --force --owner backup", f"no host of that name may write quorum; use {choice}"),
         ("pair takeover cluster --force --owner iqn.2026-11.org.example:node9", "no host of that name"),
-        ("pair takeover data --force --owner node2", "no active/passive quorum disk is selected"),
+        ("pair takeover data --single --force --owner node2", "no active/passive quorum disk is selected"),
         ("pair takeover both --force --owner node2", "no active/passive quorum disk is selected"),
         ("pair takeover both --single --force", "group both changes its primary site only as a whole"),
     ):
