@@ -59,7 +59,7 @@ class Resource:
         for each in self._maps:
             check_unused(each)
         key = int.from_bytes(os.urandom(8)) or 1
-        ownership.win(self._quorum)
+        ownership.win(self._quorum, volumes)
         self._start_defender(key)
         try:
             for volume in volumes:

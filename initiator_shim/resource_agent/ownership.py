@@ -37,6 +37,11 @@ _PREEMPT_AND_ABORT = 0x05
 _REGISTER_AND_IGNORE_EXISTING_KEY = 0x06
 _WRITE_EXCLUSIVE_ALL_REGISTRANTS = 0x07
 _APTPL = 0x01
+_REPORT_BYTES = 4096
+_INQUIRY_DEVICE_IDENTIFICATION = struct.pack(">BBBHx", 0x12, 0x01, 0x83, _REPORT_BYTES)
+_TARGET_PORT_GROUP_DESIGNATOR = 0x15  # association 01b (target port), and designator type 5h
+_REPORT_TARGET_PORT_GROUPS = struct.pack(">BB4xI2x", 0xA3, 0x0A, _REPORT_BYTES)
+_ACTIVE_OPTIMIZED = 0x0
 
 
 class DiskError(Exception):
@@ -71,8 +76,22 @@ class DataVolume(NamedTuple):
     other_paths: Sequence[Disk]
 
 
-def win(quorum: Disk) -> None:
-    """Become the owner of the quorum disk, challenging its owner if necessary. Raises NotOwner or DiskError."""
+def win(quorum: Disk, volumes: Sequence[DataVolume]) -> None:
+    """Become the owner of the quorum disk, with the primaries of ``volumes``. Raises NotOwner or DiskError.
+
+    The RESERVE of an ordinary active/passive volume succeeds at both sites, but moves no primary. The ALUA states
+    therefore show whether the RESERVE was arbitrated.
+    """
+    _reserve_or_challenge(quorum)
+    try:
+        _check_primaries(quorum, volumes)
+    except (NotOwner, DiskError):
+        with contextlib.suppress(DiskError):
+            release(quorum)
+        raise
+
+
+def _reserve_or_challenge(quorum: Disk) -> None:
     if _reserve(quorum):
         return
     quorum.reset()
@@ -81,6 +100,43 @@ def win(quorum: Disk) -> None:
         if _reserve(quorum):
             return
     raise NotOwner("another node defends the quorum disk, or the sites are disconnected; see pairvol health")
+
+
+def _check_primaries(quorum: Disk, volumes: Sequence[DataVolume]) -> None:
+    if not _is_at_primary(quorum):
+        raise NotOwner(
+            "lun is not a quorum disk: its RESERVE has left the primary at the other site; see pairvol status"
+        )
+    for volume in volumes:
+        if not _is_at_primary(volume.shim_path):
+            raise NotOwner(
+                f"the primary of {volume.name} is at the other site; check that lun is the quorum disk of that"
+                " volume's group, and see pairvol health"
+            )
+
+
+def _is_at_primary(path: Disk) -> bool:
+    """Return True if the path's target port group is active/optimized (SPC-4 6.37). Raises DiskError."""
+    own_group = _read_port_group(path)
+    report = path.execute(_REPORT_TARGET_PORT_GROUPS, data_in_length=_REPORT_BYTES)
+    descriptors = report[4 : 4 + int.from_bytes(report[:4])]
+    while len(descriptors) >= 8:
+        state, group, port_count = struct.unpack_from(">BxH3xB", descriptors)
+        if group == own_group:
+            return bool(state & 0x0F == _ACTIVE_OPTIMIZED)
+        descriptors = descriptors[8 + 4 * port_count :]
+    return False
+
+
+def _read_port_group(path: Disk) -> int:
+    """Return the number of the path's target port group, from VPD page 83h (SPC-4 7.8.6.8). Raises DiskError."""
+    page = path.execute(_INQUIRY_DEVICE_IDENTIFICATION, data_in_length=_REPORT_BYTES)
+    descriptors = page[4 : 4 + int.from_bytes(page[2:4])]
+    while len(descriptors) >= 8:
+        if descriptors[1] & 0x3F == _TARGET_PORT_GROUP_DESIGNATOR:
+            return int.from_bytes(descriptors[6:8])
+        descriptors = descriptors[4 + descriptors[3] :]
+    raise DiskError("a disk at the shim's address reports no target port group; check the parameters shim and data")
 
 
 def defend(quorum: Disk) -> None:

@@ -38,7 +38,7 @@ class DevicePath:
         if reply.status == RESERVATION_CONFLICT:
             raise Conflict
         assert reply.is_good, reply
-        return reply.data
+        return reply.data.ljust(data_in_length, b"\0")  # SG_IO returns the whole buffer
 
     def reset(self) -> None:
         self._device.reset()
@@ -47,13 +47,13 @@ class DevicePath:
 class Node:
     """A host with the quorum disk, and with paths to the data volume through its shim and at the other site."""
 
-    def __init__(self, host: QuorumHost, other_site: Program, stack: ExitStack) -> None:
+    def __init__(self, host: QuorumHost, other_site: Program, stack: ExitStack, quorum_lun: int = QUORUM_LUN) -> None:
         def log_in(server: Program, lun: int) -> Device:
             url = f"iscsi://127.0.0.1:{server.port}/{server.iqn}/{lun}"
             account = host.chap.user, host.chap.secret.value.decode()
             return stack.enter_context(Device(url, host.iqn, chap=account, retry_unit_attention=True))
 
-        self._devices = [log_in(host.shim, QUORUM_LUN), log_in(host.shim, DATA_LUN), log_in(other_site, DATA_LUN)]
+        self._devices = [log_in(host.shim, quorum_lun), log_in(host.shim, DATA_LUN), log_in(other_site, DATA_LUN)]
         self._key = 0
 
     def _find_disks(self, before_command: Callable[[], None] = lambda: None) -> tuple[DevicePath, DataVolume]:
@@ -66,7 +66,8 @@ class Node:
         await wait_until(lambda: self._devices[0].send(RESERVE_6).is_good, within=TIMEOUT_SECONDS)
 
     def challenge(self) -> None:
-        ownership.win(self._find_disks()[0])
+        quorum, volume = self._find_disks()
+        ownership.win(quorum, [volume])
 
     def acquire(self, before_command: Callable[[], None] = lambda: None) -> None:
         self._key = next(KEYS)
@@ -97,6 +98,32 @@ async def test_challenger_fences_an_owner_that_has_stopped_renewing(nodes: tuple
         node.acquire()
         assert node.write()[0] == GOOD
     assert nodes[0].write() == FENCED
+
+
+async def test_each_win_finds_the_primaries_at_once(nodes: tuple[Node, Node]) -> None:
+    for node in nodes * 5:
+        await node.take_quorum_disk(nodes[0] if node is nodes[1] else nodes[1])
+        node.challenge()
+        node.acquire()
+        assert node.write()[0] == GOOD
+
+
+@pytest.mark.parametrize(
+    ("options", "quorum_lun", "reason"),
+    [("--group quorum", 2, "lun is not a quorum disk"), ("", QUORUM_LUN, "the primary of data is at the other site")],
+)
+async def test_node_does_not_win_by_a_lun_that_is_not_the_quorum_disk_of_the_data(
+    tmp_path: Path, options: str, quorum_lun: int, reason: str
+) -> None:
+    async with quorum_sites(tmp_path) as lab:
+        await lab.run(f"volume add data 1M --active-passive {options}")
+        await lab.run(f"volume add logs 1M --active-passive {options}")
+        host = await lab.add_host("node2", "paris", "--volume quorum data logs")
+        with ExitStack() as stack:
+            node = Node(host, lab.sites.berlin, stack, quorum_lun)
+            with pytest.raises(NotOwner, match=reason):
+                node.challenge()
+            assert (await lab.sites.paris.status(quorum_lun)).owner is None
 
 
 async def test_node_that_is_paused_before_any_command_cannot_displace_the_winner(nodes: tuple[Node, Node]) -> None:
