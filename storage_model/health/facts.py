@@ -76,6 +76,8 @@ class QuorumHost(Message, frozen=True):
     is_logged_in: bool = False
     is_relayed: bool = False
     """True if its own shim relays one of its sessions."""
+    luns: tuple[int, ...] | None = None
+    """The LUNs that the host may use at this site, or None for all."""
 
     @property
     def is_pattern(self) -> bool:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from storage_model.health.facts import QuorumHost, Service
+from storage_model.health.facts import QuorumHost, Service, VolumeFacts
 from storage_model.health.report import Finding, Fix, Kind, Level
 from storage_model.health.service_findings import suggest_takeover
 from storage_model.health.volume_view import VolumeView
@@ -39,10 +39,14 @@ def check_quorum_disk(view: VolumeView) -> Iterator[Finding]:
 
 
 def check_group_member(view: VolumeView) -> Iterator[Finding]:
-    """Yield a finding if a win of the group's quorum disk would not bring the volume's primary to the winner."""
-    disk = None if view.quorum_disk is None else view.quorum_disk.status
-    if disk is None or view.status is None or view.status.pair_name == disk.pair_name:
+    """Yield the reasons why the winner of the group's quorum disk could not write to the volume."""
+    if view.quorum_disk is None or view.status is None:
         return
+    disk = view.quorum_disk.status
+    if disk is None or view.status.pair_name == disk.pair_name:
+        return
+    if not view.status.is_won_by_claim and view.volume.unfinished_command is None:
+        yield from _check_access(view, view.quorum_disk.volume)
     if view.status.is_won_by_claim:
         text = f"group {disk.group_name} has another quorum disk, {disk.volume_name}"
         fix = Fix("To give it its own group", f"pairvol volume set {disk.volume_name} --group NEW_GROUP")
@@ -60,6 +64,20 @@ def check_group_member(view: VolumeView) -> Iterator[Finding]:
 
 def _describe_winners(status: PairStatus) -> str:
     return _NO_WINNER if status.owner is None else f"only {status.owner.initiator_name} can reserve the quorum disk"
+
+
+def _check_access(view: VolumeView, disk: VolumeFacts) -> Iterator[Finding]:
+    """Check that each host that can win ``disk`` through its own shim has the volume.
+
+    Only ``host add`` gives a host its own shim. Other rules may admit initiators that are not nodes of the cluster.
+    """
+    for host in disk.quorum_hosts:
+        has_shim = host.needs_shim and host.is_near is not None
+        if has_shim and host.luns is not None and view.volume.lun not in host.luns:
+            command = f"pairvol host set {host.name} --volume {view.volume.name}"
+            fix = Fix(f"To give {view.volume.name} to {shorten_name(host.name)}", command)
+            detail = f"that host can win the quorum disk {disk.name}, but could not run the service"
+            yield view.report(Kind.HOST_LACKS_VOLUME, f"{host.name} has no access", detail, fix)
 
 
 def _report_missing_peer(view: VolumeView, status: PairStatus) -> Finding:

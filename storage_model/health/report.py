@@ -76,6 +76,7 @@ class Kind(StrEnum):
     QUORUM_BLOCKED = "quorum_blocked"
     GROUP_DIVIDED = "group_divided"
     SHIM_MISSING = "shim_missing"
+    HOST_LACKS_VOLUME = "host_lacks_volume"
     HOST_NOT_ADMITTED = "host_not_admitted"
     HOST_AT_ONE_SITE = "host_at_one_site"
     STALE_LUN_MAPPING = "stale_lun_mapping"

@@ -27,6 +27,7 @@ def list_quorum_hosts(portal: IscsiPortal, lun: int) -> tuple[QuorumHost, ...]:
             is_shim_connected=mask.shim in logged_in,
             is_logged_in=name in logged_in,
             is_relayed=name in relayed,
+            luns=None if mask.luns is None else tuple(sorted(mask.luns)),
         )
         for name, mask in sorted(masks.items())
     )

@@ -126,6 +126,18 @@ async def test_health_at_the_other_site_is_current_when_a_command_returns(cluste
         assert f"example:{name} is not connected" in (await cluster.sites.cli("paris", "health")).output
 
 
+async def test_host_that_can_win_but_lacks_a_volume_of_the_group_is_reported(cluster: QuorumSites) -> None:
+    host = await cluster.add_host("node2", "paris", GROUP)
+    await cluster.run(f"host add {host.iqn}-reader --near paris --volume quorum --read-only")
+    await cluster.run(f"host add {host.iqn}-backup --near paris --volume data")
+    await cluster.run(f"volume add logs 1M --active-passive {GROUP}")
+    for site in OTHER_SITE:
+        await until_health(cluster, site, f"^AT RISK: logs: {host.iqn} has no access")
+    await follow_advice(cluster, "berlin", "To give logs to node2")
+    for site in OTHER_SITE:
+        await until_health(cluster, site, "^HEALTHY")
+
+
 async def test_second_quorum_disk_in_a_group_is_reported(cluster: QuorumSites) -> None:
     group = (await cluster.sites.berlin.status(QUORUM_LUN)).group_name
     await cluster.run(f"volume add second 1M --active-passive --quorum --group {group}")
