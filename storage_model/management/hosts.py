@@ -86,6 +86,8 @@ class HostAddResult(Message, frozen=True):
     """The peer, if it receives the change only when it connects."""
     shim: HostShim | None = None
     """The host's shim, if it can write an active/passive quorum disk and its site is connected."""
+    has_stale_shim_login: bool = False
+    """True if the command has moved the host's shim to the other site, or has made the host read-only."""
 
 
 class HostRemoveRequest(Request, frozen=True):

@@ -306,6 +306,13 @@ def _plan_shim(context: Context, name: str, host: Host, paths: Mapping[str, Host
     return HostShim(token.encode(), site.site)
 
 
+def _loses_shim(catalog: Catalog, before: Host, host: Host, sites: Sequence[_SiteFacts]) -> bool:
+    """Return True if the host had a shim at a site at which it has none with its new settings."""
+    volumes = (volume for site in sites for volume in _select_paths(catalog, before, site).volumes)
+    had_shim = bool(before.near) and not before.is_read_only and any(volume.needs_shim for volume in volumes)
+    return had_shim and (host.near != before.near or host.is_read_only)
+
+
 @handles(HOST_ADD)
 async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
     """Create or extend a host, and return what it needs to log in."""
@@ -314,7 +321,8 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         sites, catalog = await _inspect(change, name), change.catalog
         if request.must_exist and name not in catalog.hosts:
             raise _explain_unknown_host(name, catalog.hosts)
-        host = _merge_settings(context, catalog.hosts.get(name), name, request)
+        before = catalog.hosts.get(name)
+        host = _merge_settings(context, before, name, request)
         added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
         host = replace(host, mappings=host.mappings | added)
         paths = {site.serial: _select_paths(catalog, host, site) for site in sites}
@@ -336,6 +344,7 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         tuple(bystanders),
         change.absent_site,
         shim,
+        has_stale_shim_login=before is not None and _loses_shim(catalog, before, host, sites),
     )
 
 

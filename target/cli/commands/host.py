@@ -56,6 +56,7 @@ To move a host from another target, give its existing account with --chap-user a
 """
 _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
 _START_SHIM = "pairvol shim --systemd {}"
+_STOP_SHIM = "systemctl disable --now pairvol-shim"
 _RESCAN = "iscsiadm -m session --rescan"
 _LIST_HEADER = ("HOST", "SITE", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
 
@@ -148,6 +149,10 @@ def _format_settings(host: HostAddResult) -> list[str]:
 def _format_added(host: HostAddResult) -> str:
     """Return the settings, and the whole setup of a Linux host."""
     lines = _format_settings(host)
+    if host.has_stale_shim_login:
+        lines += ["", "# Move the cluster's resources off the host. Then remove its old login and shim, as root:"]
+        lines += [f"iscsiadm -m node -p {DEFAULT_LISTEN} {action}" for action in ("--logout", "-o delete")]
+        lines.append(_STOP_SHIM)
     if _needs_multipath(host):
         lines += ["", "# On the host, add this to /etc/multipath.conf:", MULTIPATH_CONF]
         lines += ["", "# Then set up multipath, as root. Without these commands, the host has no failover:"]
@@ -199,6 +204,8 @@ def _format_quorum_devices(host: HostAddResult) -> list[str]:
 
 def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
     """Return the settings, and only those commands for a Linux host that the options in ``args`` make necessary."""
+    if host.has_stale_shim_login:
+        return _format_added(host)
     if host.shim and (args.near or args.volumes or args.groups or args.read_only is False):
         return _format_added(host)  # the host may not have its shim yet
     lines = _format_settings(host)

@@ -180,3 +180,16 @@ async def test_shim_of_a_read_only_host_does_not_start(lab: QuorumSites) -> None
     assert await send(await node2.log_in(), RESERVE_6) == GOOD
     await lab.run("host set node1 --read-only --force")
     await assert_shim_fails(f"is read-only.*pairvol host set {NODE} --no-read-only", node1.token)
+
+
+async def test_host_set_prints_the_removal_of_a_login_through_the_former_shim(lab: QuorumSites) -> None:
+    removal = "iscsiadm -m node -p 127.0.0.1:3261 --logout\niscsiadm -m node -p 127.0.0.1:3261 -o delete\n"
+    assert removal not in await lab.run(f"host add {NODE} --volume quorum --near berlin")
+    assert removal not in await lab.run("host set node1 --near berlin")
+
+    text = await lab.run("host set node1 --near paris")
+    assert text.index(removal) < text.index("pairvol shim --systemd") < text.index("-o new")
+
+    text = await lab.run("host set node1 --read-only")
+    assert text.index(removal) < text.index(f"-p 127.0.0.1:{lab.sites.paris.port},")
+    assert "pairvol shim" not in text
