@@ -104,11 +104,17 @@ class LinuxDisk:
             raise DiskError(f"check pairvol-shim.service and the login: {error.strerror}: {self.path}") from None
 
 
-def find_disk(portal: str, lun: str) -> LinuxDisk:
+def find_disk(portal: str, lun: str, by_path: Path = Path("/dev/disk/by-path")) -> LinuxDisk:
     """Return the disk at ``lun`` of the session with ``portal``, whose target differs by site. Raises DiskError."""
-    for path in Path("/dev/disk/by-path").glob(f"ip-{portal}-iscsi-*-lun-{lun}"):
-        return LinuxDisk(path)
-    raise DiskError(f"this node has no LUN {lun} at {portal}; run the commands that pairvol host add prints")
+    paths = list(by_path.glob(f"ip-{portal}-iscsi-*-lun-{lun}"))
+    if not paths:
+        raise DiskError(f"this node has no LUN {lun} at {portal}; run the commands that pairvol host add prints")
+    if len(paths) > 1:
+        raise DiskError(
+            f"this node is logged in to several targets at {portal}; remove the old one with"
+            f" iscsiadm -m node -T TARGET -p {portal} --logout, and again with -o delete"
+        )
+    return LinuxDisk(paths[0])
 
 
 def find_paths(multipath_map: Path, quorum: LinuxDisk) -> DataVolume:

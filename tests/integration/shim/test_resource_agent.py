@@ -11,7 +11,8 @@ import pytest
 
 from initiator_shim.device import Device
 from initiator_shim.resource_agent import ownership
-from initiator_shim.resource_agent.ownership import Conflict, DataVolume, NotOwner
+from initiator_shim.resource_agent.linux import find_disk
+from initiator_shim.resource_agent.ownership import Conflict, DataVolume, DiskError, NotOwner
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from target.harness.arrays import Program
 from target.harness.waiting import wait_until
@@ -175,6 +176,15 @@ async def test_action_without_disks_has_its_ocf_status(
     assert result.status == status
     assert reason in result.error
     assert len(result.error.splitlines()) == bool(reason)
+
+
+def test_lun_of_several_targets_at_the_address_of_the_shim_is_refused(tmp_path: Path) -> None:
+    old, new = (tmp_path / f"ip-127.0.0.1:3261-iscsi-iqn.2026-11.org.pairvol:{site}-lun-0" for site in ("a", "b"))
+    new.touch()
+    assert find_disk("127.0.0.1:3261", "0", tmp_path).path == new
+    old.touch()
+    with pytest.raises(DiskError, match="several targets"):
+        find_disk("127.0.0.1:3261", "0", tmp_path)
 
 
 async def test_metadata_lists_the_parameters() -> None:
