@@ -37,7 +37,7 @@ from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.address import peer_address, split_address
 from storage_model.options.secret import make_secret
 from storage_model.options.token import ShimToken
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
 from target.configuration.access import MAX_RULES, check_chap_user, parse_network
 from target.configuration.config import check_iqn
 from target.events.history import select_events
@@ -174,14 +174,22 @@ def _check_name(text: str) -> str:
         name = check_iqn(normalise_name(text[:1024]), "IQN")
     except UserError as error:
         raise error.followed_by("on a Linux host, it is in /etc/iscsi/initiatorname.iscsi") from None
-    if is_shim_name(name):
-        raise UserError(f"{name} is the name of a shim", fix="add its host instead, which also admits the shim")
     if name in (ADMIN_INITIATOR_NAME, NOBODY):
         raise UserError(f"{name} is reserved", fix="use the name in the host's /etc/iscsi/initiatorname.iscsi")
     return name
 
 
+def _check_new_name(text: str) -> str:
+    name = _check_name(text)
+    if is_shim_name(name):
+        raise UserError(f"{name} is the name of a shim", fix="add its host instead, which also admits the shim")
+    return name
+
+
 def _explain_unknown_host(text: str, known: Collection[str]) -> UserError:
+    for host in known:
+        if name_shim(host) == text:
+            return UserError(f"{text} is the shim of {host}, and has no settings of its own", fix="give that host")
     return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], known)}")
 
 
@@ -264,7 +272,7 @@ def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, 
     hosts, plan = {}, Plan()
     for other in sorted({each for site in open_sites for each in site.logged_in} - {name}):
         try:
-            hosts[_check_name(other)] = Host(everything)
+            hosts[_check_new_name(other)] = Host(everything)
             plan += Plan((f"give {other}, which is logged in, all volumes without CHAP",))
         except UserError:
             if is_shim_name(other):
@@ -316,7 +324,7 @@ def _loses_shim(catalog: Catalog, before: Host, host: Host, sites: Sequence[_Sit
 @handles(HOST_ADD)
 async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
     """Create or extend a host, and return what it needs to log in."""
-    name = _check_existing_name(context, request.name) if request.must_exist else _check_name(request.name)
+    name = _check_existing_name(context, request.name) if request.must_exist else _check_new_name(request.name)
     async with changing_catalog(context, needs_peer=False) as change:
         sites, catalog = await _inspect(change, name), change.catalog
         if request.must_exist and name not in catalog.hosts:

@@ -193,3 +193,11 @@ async def test_host_set_prints_the_removal_of_a_login_through_the_former_shim(la
     text = await lab.run("host set node1 --read-only")
     assert text.index(removal) < text.index(f"-p 127.0.0.1:{lab.sites.paris.port},")
     assert "pairvol shim" not in text
+
+
+async def test_removal_of_a_shim_names_its_host(lab: QuorumSites) -> None:
+    await lab.run(f"host add {NODE} --volume quorum --near berlin")
+    refused = await lab.sites.berlin.cli("host", "remove", name_shim(NODE))
+    assert refused.status == 2 and f"is the shim of {NODE}" in refused.error
+    refused = await lab.sites.berlin.cli("host", "add", name_shim(NODE))
+    assert refused.status == 2 and "add its host instead" in refused.error
