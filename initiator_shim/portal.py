@@ -65,7 +65,7 @@ class ShimPortal:
     """The listener for the host's initiator. ``controls`` holds a started control session for each array target.
 
     ``advertise`` is the address given to hosts; if it is None, the local address of each connection is used.
-    ``declared_name`` is the initiator name of a host's own shim, which it adds to each relayed login.
+    ``served_host`` is the initiator name of the shim's own host, or "" if the shim has no token.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class ShimPortal:
         new_control: ControlFactory,
         on_decision: DecisionListener | None = None,
         advertise: Address | None = None,
-        declared_name: str = "",
+        served_host: str = "",
     ) -> None:
         self._array = array
         self._deadline = deadline
@@ -84,7 +84,7 @@ class ShimPortal:
         self._new_control = new_control
         self._on_decision = on_decision
         self._advertise = advertise
-        self._declared_name = declared_name
+        self._served_host = served_host
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None
         self._server: asyncio.Server | None = None
@@ -133,7 +133,7 @@ class ShimPortal:
         return self._splice_pipe
 
     def _accept(self) -> asyncio.BaseProtocol:
-        return RelayedConnection(self, self._advertise, self._declared_name).host_side
+        return RelayedConnection(self, self._advertise, self._served_host).host_side
 
     def admit(self, connection: RelayedConnection) -> None:
         self._connections.add(connection)

@@ -43,10 +43,10 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
 
     controls: dict[str, ControlSession] = {}
     bus = EventBus(config.broker, config.name) if config.broker else None
-    declared_name = "" if config.token is None else name
+    served_host = "" if config.token is None else config.token.host
     on_decision = _make_decision_publisher(bus)
     portal = ShimPortal(
-        config.array, config.deadline, controls, new_control, on_decision, config.advertise, declared_name
+        config.array, config.deadline, controls, new_control, on_decision, config.advertise, served_host
     )
     async with AsyncExitStack() as cleanup:
         cleanup.push_async_callback(_stop_all, controls)

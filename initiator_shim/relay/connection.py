@@ -18,8 +18,10 @@ from initiator_shim.arbitration import Decision
 from initiator_shim.relay.relay import Event, LoginStarted, Relay
 from initiator_shim.relay.splice import SplicePipe
 from storage_model.errors import RemoteProtocolError
+from storage_model.nexus import normalise_name
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.tcp import connect_loopback
+from storage_model.protocol.pair_cdb import name_shim
 from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.volume import Buffer
 
@@ -146,12 +148,13 @@ class RelayedConnection:
     """An accepted host connection and its connection to the array. ``host`` is the host's IP address.
 
     ``advertise`` is the shim address given to the host; if it is None, the connection's local address is used.
+    ``served_host`` is the initiator name of the shim's own host, or "" if the shim has no token.
     """
 
-    def __init__(self, owner: ConnectionOwner, advertise: Address | None = None, declared_name: str = "") -> None:
+    def __init__(self, owner: ConnectionOwner, advertise: Address | None = None, served_host: str = "") -> None:
         self._owner = owner
         self._advertise = advertise
-        self._declared_name = declared_name
+        self._served_host = served_host
         self._loop = asyncio.get_running_loop()
         self.host_side = _Side(self, "host", owner.receive_buffer)
         self._array_side = _Side(self, "array", owner.receive_buffer)
@@ -168,7 +171,8 @@ class RelayedConnection:
             if peer := side.transport.get_extra_info("peername"):  # None if the host has already disconnected
                 self.host = peer[0]
                 self._host_address = str(Address(*peer[:2]))
-            self.relay = Relay(str(address), declared_name=self._declared_name)
+            declared_name = name_shim(self._served_host) if self._served_host else ""
+            self.relay = Relay(str(address), declared_name=declared_name)
             self._login_timer = self._loop.call_later(_LOGIN_TIMEOUT_SECONDS, self._on_login_timeout)
             self._owner.admit(self)
             return
@@ -271,12 +275,17 @@ class RelayedConnection:
         if self.relay.login_status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8:
             reason = "login redirected to another address"
         elif self.relay.login_status:
-            reason = f"login rejected with status {self.relay.login_status:04X}h; see the array's log for the cause"
+            reason = f"login rejected with status {self.relay.login_status:04X}h; {self._explain_rejection()}"
         elif error:
             reason = str(error)
         else:
             reason = "during login" if self.relay.in_login else "without a logout"
         self._close(f"connection closed by the {side}: {reason}")
+
+    def _explain_rejection(self) -> str:
+        if self._served_host and normalise_name(self.relay.initiator_name[:_MAX_NAME_LENGTH]) != self._served_host:
+            return f"this shim serves only {self._served_host}, so start another with that initiator's own token"
+        return "see the array's log for the cause"
 
     def close(self, reason: str) -> None:
         """Close both connections on the shim's initiative, and log ``reason``."""

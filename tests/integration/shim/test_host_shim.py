@@ -15,6 +15,7 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim, name_shim
+from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, write_cdb
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import GOOD, RELEASE_6, RESERVATION_CONFLICT, RESERVE_6, RESERVE_10
@@ -95,6 +96,7 @@ async def test_shim_neither_relays_nor_claims_for_another_host_at_its_address(la
     node2 = await lab.add_host("node2", "berlin")
     with pytest.raises(LoginRefused, match="authorization failure"):
         await node2.log_in(node1.shim)
+    await wait_until(lambda: f"this shim serves only {node1.iqn}" in node1.shim.log)
 
     assert await send(await node2.log_in(), RESERVE_6) == GOOD
     owner = (await lab.sites.berlin.status(QUORUM_LUN)).owner
