@@ -22,6 +22,7 @@ from storage_model.process.service import sd_notify
 from storage_model.process.standard_streams import print_checked
 from storage_model.process.tcp import log_accept_failures
 from storage_model.protocol.pair_status import StatusFlag
+from storage_model.standards.iscsi_codes import LoginStatus
 
 _STATUS_TIMEOUT_SECONDS = 10.0
 _HOST_ADD_ADVICE = "start the shim with the token that pairvol host add prints"
@@ -141,6 +142,10 @@ def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:
         if isinstance(error, LoginRefused):
             fix = f"on sites from pairvol init, {_HOST_ADD_ADVICE}"
         return UserError(f"--array {config.array}: {error}", fix=fix)
+    is_other_target = isinstance(error, LoginRefused) and error.status == LoginStatus.NOT_FOUND
+    if is_other_target and config.array != token.array:
+        problem = f"--array {config.array}: the token is for another array, at {token.array}"
+        return UserError(problem, fix="omit --array")
     renewal = f"pairvol host add {token.host} at an array prints the current token"
     if isinstance(error, LoginRefused):
         return UserError(f"the array at {config.array} refused the token: {error.reason}", fix=renewal)

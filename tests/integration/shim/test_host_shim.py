@@ -154,6 +154,9 @@ async def test_refused_shim_prints_one_line_with_the_fix(lab: QuorumSites) -> No
     await assert_shim_fails("mistyped or incomplete; run pairvol host add", node1.token[:-1])
     await assert_shim_fails("a join token, not a shim token", lab.sites.berlin.settings["token"])
     await assert_shim_fails("the token that pairvol host add prints", "--array", f"127.0.0.1:{lab.sites.berlin.port}")
+    await assert_shim_fails(
+        "another array.*; omit --array", node1.token, "--array", f"127.0.0.1:{lab.sites.paris.port}"
+    )
 
     (token,) = re.findall(r"shim --systemd (\w+)", await lab.run("host set node1 --new-secret"))
     await assert_shim_fails(f"refused the token: authentication failure; pairvol host add {NODE}", node1.token)
