@@ -210,7 +210,8 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
     for is_invalid, message in (
         (
             request.quorum and context.array.peer is None,
-            "--quorum requires two sites; add the second with pairvol site token, or omit the option",
+            "--quorum requires two sites; add the second with the pairvol join command that pairvol site token prints,"
+            " or omit the option",
         ),
         (
             mode is Mode.LOCAL and needs_pair,

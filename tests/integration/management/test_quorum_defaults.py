@@ -38,4 +38,4 @@ async def test_quorum_disk_at_a_single_site_is_refused_with_the_fix(tmp_path: Pa
         for mode in ("", "--active-passive", "--active-active", "--local"):
             status, output, error = await local_cli(berlin.state, *f"volume add quorum 1M --quorum {mode}".split())
             assert (status, output, error.count("\n")) == (2, "", 1)
-            assert "--quorum requires two sites; add the second with pairvol site token" in error
+            assert "--quorum requires two sites; add the second with the pairvol join command" in error
