@@ -10,6 +10,8 @@ from storage_model.formats import Stored, Uint16, required
 
 MAX_NAME_BYTES = 223
 """Maximum length of an iSCSI name in UTF-8 (RFC 7143 §4.2.7.1)."""
+ANY_ISID = bytes(6)
+"""The ISID of an owner that is named without a session. The first session of that host inherits the ownership."""
 
 
 def normalise_name(name: str) -> str:

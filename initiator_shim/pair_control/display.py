@@ -210,11 +210,7 @@ def format_owners(units: Sequence[PairUnit]) -> str:
     for unit in units:
         status = unit.status
         if status.flags & StatusFlag.QUORUM:
-            owner = (
-                f"owner {status.owner.initiator_port_name} at {status.sites.of(status.owner_serial)}"
-                if status.owner
-                else "no owner"
-            )
+            owner = f"owner {status.owner_label}" if status.owner else "no owner"
             doubt = ", in doubt" if status.flags & StatusFlag.IN_DOUBT else ""
             lines.append(f"{status.pair_name}: epoch {status.epoch}{doubt}, {owner}\n")
         if status.arbiter is Arbiter.WITNESS and status.protection is not Protection.PROTECTED:

@@ -10,12 +10,9 @@ from enum import Enum, IntEnum
 
 from initiator_shim.pair_control.exit_codes import EX_CMDRJE, EX_INVSTP, EX_VOLCRE, EX_VOLCUR, refusal_exit_code
 from initiator_shim.pair_control.hints import refusal_hint
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
-
-ANY_ISID = bytes(6)
-"""The ISID of an owner that is named without a session. The first session of that host inherits the ownership."""
 
 
 class TakeoverResult(IntEnum):
@@ -120,7 +117,7 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
     if status.state in (PairState.PAIR, PairState.PSUS) and status.owner is not None and not status.is_stretched:
         raise TakeoverImpossible(
             EX_INVSTP,
-            f"{Refusal.OWNED.text}, {status.owner.initiator_port_name} at {status.sites.of(status.owner_serial)}:"
+            f"{Refusal.OWNED.text}, {status.owner_label}:"
             f" the primary moves when a host of {status.sites.of(status.serial)} wins a RESERVE",
         )
     if status.state is PairState.PSUS:

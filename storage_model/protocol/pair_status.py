@@ -7,7 +7,7 @@ from typing import Any
 
 import construct as c
 
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.extents import Extents, check_extents
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState
@@ -238,6 +238,14 @@ class PairStatus:
     def peer_name(self) -> str:
         """The name of the peer's site, or else ``array SERIAL``."""
         return self.sites.of(self.peer_serial)
+
+    @property
+    def owner_label(self) -> str:
+        """The owner and its site, or "". The ISID is omitted until an owner that a takeover has named has a session."""
+        if self.owner is None:
+            return ""
+        name = self.owner.initiator_name if self.owner.isid == ANY_ISID else self.owner.initiator_port_name
+        return f"{name} at {self.sites.of(self.owner_serial)}"
 
     @property
     def own_side(self) -> str:

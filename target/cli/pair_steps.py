@@ -21,12 +21,12 @@ from initiator_shim.pair_control.new_owner import (
 from initiator_shim.pair_control.operations import Reporter, find_pairs, select_changed, take_over
 from initiator_shim.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
 from initiator_shim.pair_control.progress import CopyProgress
-from initiator_shim.pair_control.takeover import ANY_ISID, TakeoverResult, find_claim, plan_takeover
+from initiator_shim.pair_control.takeover import TakeoverResult, find_claim, plan_takeover
 from storage_model.errors import UserError
 from storage_model.health.report import list_names
 from storage_model.management.pair import PairUsage
 from storage_model.management.plan import Plan
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag

@@ -155,6 +155,10 @@ async def test_swap_and_takeover_of_a_data_volume_move_the_group_of_its_quorum_d
 
     await lose_site(cluster, "paris")
     await cluster.run("pair takeover data --force --owner node1")
+    assert (
+        ", owner iqn.2026-11.org.example:node1 at berlin\n"
+        in (await cluster.sites.cli("berlin", "status", "-v")).output
+    )
     await check_wins(session)
 
 

@@ -5,11 +5,10 @@ from dataclasses import replace
 import pytest
 
 from initiator_shim.pair_control.new_owner import resolve_owner
-from initiator_shim.pair_control.takeover import ANY_ISID
 from storage_model.errors import UserError
 from storage_model.health.facts import QuorumHost
 from storage_model.management.pair import PairUsage, ReplicaUsage
-from storage_model.nexus import ITNexus
+from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.protocol.pair_status import StatusFlag
 from tests.support.health import P_VOL
 
