@@ -108,9 +108,8 @@ async def _decide(
                 await _claim(executor, nexus, lun, status, deadline)
             except PairRefused as refused:
                 if attempt or not _has_epoch_moved(refused, nexus, status):
-                    return Decision(
-                        False, epoch, f"{refused}; {_describe_owner(status)}{_refusal_hint(refused, status)}"
-                    )
+                    cause = refused.describe(status.sites)
+                    return Decision(False, epoch, f"{cause}; {_describe_owner(status)}{_refusal_hint(refused, status)}")
             else:
                 return _winning_decision(nexus, status)
     except PairRefused as refused:
@@ -162,7 +161,7 @@ def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
 def _describe_owner(status: PairStatus) -> str:
     if status.owner is None:
         return "no owner was known"
-    return f"{status.owner.initiator_port_name} at array {status.owner_serial} was the owner"
+    return f"{status.owner_label} was the owner"
 
 
 def _refusal_hint(refused: PairRefused, status: PairStatus) -> str:

@@ -27,6 +27,7 @@ RECEIVE_BUFFER_BYTES = 256 << 10
 MAX_REDIRECTS = 64
 MAX_TARGETS = 64
 _MAX_PENDING_WITHDRAWALS = 64
+_MAX_REMEMBERED_REFUSALS = 256
 _WITHDRAW_RETRY_SECONDS = 1.0
 _STOP_TIMEOUT_SECONDS = 6.0
 _CONNECT_TIMEOUT_SECONDS = 5.0
@@ -95,6 +96,7 @@ class ShimPortal:
         self._unauthenticated_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
         self._session_log = RateLimitedLog(_log, *SESSION_LOG_BURSTS)
         self._conflict_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
+        self._last_refusals: dict[_HostKey, Decision] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._claim_locks: dict[_HostKey, _ClaimLock] = {}
         self._withdrawals: set[_ClaimKey] = set()
@@ -239,15 +241,29 @@ class ShimPortal:
             connection.on_decision(event.itt, decision)
             if not decision.is_withdrawn:
                 control.reset()
-        is_routine = decision.is_renewal or not decision.is_arbitrated
-        level = logging.DEBUG if is_routine else logging.INFO if decision.has_won else logging.WARNING
-        if decision.has_won or self._conflict_log.should_log(nexus.initiator_name):  # a loser may retry forever
-            _log.log(level, "%s", describe_decision(decision, nexus, event.lun))
+        self._log_decision(key, decision)
         if self._on_decision is not None and decision.is_arbitrated:
             self._on_decision(decision, nexus, event.lun)
         if not decision.is_withdrawn and len(self._withdrawals) < _MAX_PENDING_WITHDRAWALS:
             self._withdrawals.add(key)
             self._spawn(self._retry_withdraw(control, key, decision))
+
+    def _log_decision(self, claimed: _ClaimKey, decision: Decision) -> None:
+        """Log a decision. A refusal that repeats the host's previous one is routine, because a challenger polls."""
+        target_name, nexus, lun = claimed
+        key = target_name, nexus.initiator_name, lun
+        is_repeated = self._last_refusals.pop(key, None) == decision
+        if not decision.has_won:
+            if len(self._last_refusals) >= _MAX_REMEMBERED_REFUSALS:
+                self._last_refusals.pop(next(iter(self._last_refusals)))
+            self._last_refusals[key] = decision
+        text = describe_decision(decision, nexus, lun)
+        if is_repeated or decision.is_renewal or not decision.is_arbitrated:
+            _log.debug("%s", text)
+        elif decision.has_won:
+            _log.info("%s", text)
+        elif self._conflict_log.should_log(nexus.initiator_name):
+            _log.warning("%s", text)
 
     async def _retry_withdraw(self, control: ControlSession, key: _ClaimKey, lost: Decision) -> None:
         """Resend WITHDRAW until the array confirms that it has released the reservation of a host that lost.

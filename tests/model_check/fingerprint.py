@@ -43,7 +43,7 @@ _IGNORED_ATTRIBUTES = {
     ),
     "ActiveExtents": frozenset({"recent", "_changed", "_misses"}),
     "_CheckedPortal": frozenset(
-        "receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log".split()
+        "receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log _last_refusals".split()
     ),
     "PairIdentity": frozenset({"sites"}),  # only for messages
     "CopyControl": frozenset({"progress"}),  # only for status and log

@@ -51,6 +51,18 @@ async def test_shim_logs_a_win_but_not_its_renewals(lab: QuorumSites) -> None:
     assert node.shim.log.count("won epoch") == 1
 
 
+async def test_shim_logs_a_repeated_refusal_once_and_names_the_site_of_the_owner(lab: QuorumSites) -> None:
+    owner = await (await lab.add_host("node1", "berlin")).log_in()
+    rival = await lab.add_host("node2", "paris")
+    assert await send(owner, RESERVE_6) == GOOD
+    await lab.run("pair wait quorum in-sync", "paris")
+    session = await rival.log_in()
+    assert [await send(session, RESERVE_6) for _ in range(5)] == [RESERVATION_CONFLICT] * 5
+    await rival.shim.stop()
+    assert rival.shim.log.count("refused in epoch") == 1
+    assert "at berlin was the owner" in rival.shim.log
+
+
 async def test_host_reserves_the_quorum_disk_only_through_its_shim(lab: QuorumSites) -> None:
     await lab.run("volume add data 8M --active-passive")
     node1 = await lab.add_host("node1", "berlin", "--volume quorum data")
