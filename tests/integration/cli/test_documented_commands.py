@@ -245,6 +245,28 @@ async def test_commands_of_a_page_succeed(
                 await one.follow(block)
 
 
+@pytest.mark.slow
+async def test_both_sites_run_on_one_machine(
+    tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    blocks = [block for block in page("target/docs/running-two-sites.md").blocks if block.language == "sh"]
+    *setup, status = (line for block in blocks for line in block.text.splitlines())
+    token = ""
+    async with reader(tmp_path, require_tool) as one:
+        for line in setup:
+            run = one.serve if _SERVER.match(line) else one.shell
+            output = await run(line.replace("JOIN_TOKEN", token))
+            if printed := re.search(r"pairvol join .* (\w+)$", output, re.MULTILINE):
+                token = printed[1]
+
+        async def is_connected() -> bool:
+            return "berlin and paris are connected" in await one.shell(status)
+
+        await wait_until(is_connected, within=READY_SECONDS, retry_on=(AssertionError,))
+
+
 def test_only_listed_blocks_are_excluded() -> None:
     skipped = {each.name: sum(bool(block.not_run) for block in commands_of(each)) for each in pages()}
     assert {name: count for name, count in skipped.items() if count} == NOT_RUN
