@@ -21,7 +21,6 @@ class ReplaceResult(Message, frozen=True):
     file: str
     old: str | None
     is_changed: bool
-    was_armed: bool
     state: str
 
 

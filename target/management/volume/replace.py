@@ -131,14 +131,14 @@ async def replace_store(context: Context, request: _Order) -> ReplaceResult:
         if control.replica.is_rolled_back:
             await context.array.restores.abandon(volume.name)
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
-        return ReplaceResult(volume.name, context.site, str(path), None, False, False, "")
-    was_armed, old = control is not None and control.replica.is_armed, volume.remote_url or find_path(config, volume)
+        return ReplaceResult(volume.name, context.site, str(path), None, False, "")
+    old = volume.remote_url or find_path(config, volume)
     try:
         await access_store(path, partial(_create_if_empty, path, move.size_bytes), CHANGE_TIMEOUT_SECONDS)
     except OSError as error:
         raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
     await _switch(context, move)
-    return ReplaceResult(volume.name, context.site, str(path), str(old), True, was_armed, "")
+    return ReplaceResult(volume.name, context.site, str(path), str(old), True, "")
 
 
 @step("volume.check-source", is_read_only=True)
