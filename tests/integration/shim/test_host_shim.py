@@ -88,7 +88,11 @@ async def test_write_that_bypasses_the_shim_does_not_inherit_the_ownership(lab: 
     first = await node1.log_in()
     assert await send(first, RESERVE_6) == GOOD
     first.close()
-    await lab.run("pair wait quorum split")  # armed, so the array has seen the end of the session
+
+    async def is_armed() -> bool:
+        return (await lab.sites.berlin.status(QUORUM_LUN)).is_armed
+
+    await wait_until(is_armed, within=TIMEOUT_SECONDS)  # the array has seen the end of the session
     assert await send(await node1.log_in(lab.sites.berlin), write_cdb(0, 1), bytes(BLOCK)) == RESERVATION_CONFLICT
     assert await send(await node1.log_in(), write_cdb(0, 1), bytes(BLOCK)) == GOOD
 
