@@ -161,7 +161,7 @@ class PairGroup:
         """
         if frame.type is FrameType.PROPOSE:
             vote = await self.votes.handle_proposal(frame)
-            if self.tiebreak and any(
+            if any(
                 replica.is_leader
                 and replica.state is PairState.PSUE
                 and replica.record.committed.state is not PairState.PSUE  # no immediate resync after a handover

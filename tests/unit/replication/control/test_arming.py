@@ -12,7 +12,8 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.portal import LoopDeadline
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.states import FenceLevel, PairState, PairVerb
+from storage_model.pair.record import PairRefused
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_OUT
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
@@ -379,3 +380,14 @@ async def test_owner_renews_an_armed_disk_although_the_peer_fails(cluster: Clust
     assert await owner.reserve()
     await cluster.quiet()
     assert await owner.reserve()
+
+
+async def test_group_resyncs_after_a_win_that_commits_at_the_reconnection(cluster: Cluster) -> None:
+    cluster.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
+    with pytest.raises(PairRefused):
+        await cluster.disks["b"].claim()
+    await cluster.quiet()
+    await cluster.connect()
+    await cluster.quiet()
+    replicas = [member.replica for member in cluster.b.members.values()]
+    assert [(each.role, each.state) for each in replicas] == [(PairRole.P_VOL, PairState.PAIR)] * 2
