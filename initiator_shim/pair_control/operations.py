@@ -27,7 +27,6 @@ from initiator_shim.pair_control.takeover import (
     TakeoverImpossible,
     TakeoverMethod,
     TakeoverPlan,
-    TakeoverResult,
     find_claim,
     plan_takeover,
     takeover_exit_code,
@@ -336,15 +335,12 @@ async def _take_over_pair(
         if not exit_code:
             _warn_of_data_loss(report, unit.status)
         return exit_code
-    split = plan.method is TakeoverMethod.SPLIT_AND_SWAP
-    if split and (
-        exit_code := await _send_takeover_step(executor, unit, PairControlOut(PairOut.SPLIT), timeout, report)
-    ):
-        return exit_code
-    exit_code = await _send_takeover_step(
-        executor, unit, PairControlOut(PairOut.SWAP_RESYNC), timeout, report, after_split=split
-    )
-    return TakeoverResult.SVOL_SSUS if exit_code and split else exit_code
+    return await _send_takeover_step(executor, unit, _make_swap(unit.status), timeout, report)
+
+
+def _make_swap(status: PairStatus, options: PairOption = PairOption.NONE) -> PairControlOut:
+    """Return the command that swaps a pair in one commit. An active/active pair stays in PAIR without an option."""
+    return PairControlOut(PairOut.SWAP_RESYNC, options if status.is_stretched else options | PairOption.NO_COPY)
 
 
 async def _take_over_group(
@@ -373,8 +369,8 @@ async def _take_over_group(
     # A claim applies to the addressed pair, so address the quorum pair if there is one.
     quorum = [unit for unit, _ in pending if unit.status.flags & StatusFlag.QUORUM]
     options = PairOption.GROUP | (PairOption.FORCE if incomplete and forced else PairOption.NONE)
-    command = PairControlOut(PairOut.TAKEOVER if forced else PairOut.SWAP_RESYNC, options)
     addressed = (quorum or [unit for unit, _ in pending])[0]
+    command = PairControlOut(PairOut.TAKEOVER, options) if forced else _make_swap(addressed.status, options)
     claim = find_claim(addressed.status, owner) if forced else None
     if exit_code := await _send_takeover_step(executor, addressed, command, timeout, report, claim, name=group):
         return results | {unit.status.pair_name: exit_code for unit, _ in pending}
@@ -408,17 +404,15 @@ async def _send_takeover_step(
     report: Reporter,
     owner: ITNexus | None = None,
     *,
-    after_split: bool = False,
     name: str = "",
 ) -> int:
     """Send one pair-control command of a takeover. Return 0, or the exit status if the array rejects the command.
 
     The command carries the epoch that is expected from the pair's status, so it fails if the pair has been changed
-    concurrently. ``after_split`` accounts for the takeover's own split, which advanced the epoch by one.
+    concurrently.
     """
     claim = b"" if owner is None else encode_claim(owner)
-    epoch = unit.status.epoch + int(after_split)  # the preceding split advanced the epoch by one
-    conditional = PairControlOut(command.service_action, command.options, None, epoch, len(claim))
+    conditional = replace(command, expected_epoch=unit.status.epoch, parameter_list_length=len(claim))
     try:
         await send_pair_control(executor, unit.lun, conditional, claim, timeout)
     except PairRefused as refused:

@@ -29,7 +29,7 @@ class TakeoverResult(IntEnum):
     PVOL_PSUE = 4
     """The P-VOL accepts writes again after a forced takeover, without the peer."""
     SVOL_SSUS = 5
-    """The split succeeded but the swap failed, so the S-VOL stays suspended."""
+    """In CCI, the swap failed after its split. pairvol never returns this, because it swaps in one commit."""
 
 
 _OUTCOMES: dict[int, str] = {
@@ -50,7 +50,6 @@ class TakeoverMethod(Enum):
 
     NONE = "nothing to do"
     SWAP = "swap resync"
-    SPLIT_AND_SWAP = "split, then swap resync"
     FORCE = "takeover by force"
 
 
@@ -120,12 +119,8 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
             f"{Refusal.OWNED.text}, {status.owner_label}:"
             f" the primary moves when a host of {status.sites.of(status.serial)} wins a RESERVE",
         )
-    if status.state is PairState.PSUS:
+    if status.state in (PairState.PAIR, PairState.PSUS):
         return TakeoverPlan(TakeoverMethod.SWAP, TakeoverResult.SWAP)
-    if status.state is PairState.PAIR:
-        # A failover-ready pair swaps in PAIR. A split would leave it without an arbiter.
-        method = TakeoverMethod.SWAP if status.arbiter else TakeoverMethod.SPLIT_AND_SWAP
-        return TakeoverPlan(method, TakeoverResult.SWAP)
     refusal = Refusal.COPYING if status.state is PairState.COPY else Refusal.SUSPENDED_BY_ERROR
     raise _refusal_error(EX_VOLCUR, refusal, status)
 

@@ -7,7 +7,7 @@ from storage_model.health.facts import QuorumHost
 from storage_model.management.command import CommandSpec, Request
 from storage_model.pair.states import Side
 
-Action = Literal["split", "swap", "verify"]
+Action = Literal["swap", "verify"]
 
 
 class UsageRequest(Request, frozen=True):

@@ -42,6 +42,7 @@ class PairRequest(Stored, frozen=True):
     s_vol_writable: bool = False
     remote_p_vol: bool = False
     no_copy: bool = False
+    """True if a CREATE skips the initial copy, or if a SWAP_RESYNC keeps the mirroring pairs in PAIR."""
     s_vol_written: bool = False
     """True if the requesting S-VOL has accepted writes of its own since the split."""
     force: bool = False
@@ -414,7 +415,7 @@ def proposed_epochs(
             pair_request = replace(request, claim=None, expected_epoch=0)
             if _is_win(request) and record.committed.s_vol_writable:  # the swap would keep the S-VOL's own writes
                 raise PairRefused(Refusal.WRITABLE_SPLIT, f"pair {name}")
-        if request.group or name != addressed or record.committed.is_joining:
+        if request.group or name != addressed or record.committed.is_joining or _is_planned_swap(request):
             needs_split = record.state is PairState.PAIR and not record.committed.arbiter  # see is_swap_in_pair
             if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
                 record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps
@@ -431,7 +432,7 @@ def proposed_epochs(
             raise PairRefused(
                 refused.refusal, f"pair {name} refused, so no pair of group {group} was changed"
             ) from None
-        if _is_win(request) and records[name].state is PairState.PAIR:
+        if (_is_win(request) or _is_planned_swap(request)) and records[name].state is PairState.PAIR:
             # The replicas are equal. In COPY, one would count as inconsistent if the other's site were lost.
             values[name] = replace(values[name], state=PairState.PAIR, source=Side.P_VOL)
     if len(values) > MAX_GROUP_PAIRS:
@@ -442,6 +443,10 @@ def proposed_epochs(
 def _is_win(request: PairRequest) -> bool:
     """Return True for the command with which a shim claims a quorum disk (steps 114 and 115 of Figure 5)."""
     return request.claim is not None and request.verb in (PairVerb.RESYNC, PairVerb.SWAP_RESYNC)
+
+
+def _is_planned_swap(request: PairRequest) -> bool:
+    return request.verb is PairVerb.SWAP_RESYNC and request.no_copy
 
 
 def _names_owner_of_armed_p_vol(record: PairRecord, request: PairRequest) -> bool:

@@ -94,7 +94,10 @@ class PairOption(IntFlag):
     GOOD_S_VOL = 0x08
     """RESYNC, SWAP RESYNC: the S-VOL is the resync source; writes that only the P-VOL has are discarded."""
     NO_COPY = 0x10
-    """CREATE: skip the initial copy, because the caller knows that both volumes are identical (paircreate -nocopy)."""
+    """CREATE: skip the initial copy, because the caller knows that both volumes are identical (paircreate -nocopy).
+
+    SWAP RESYNC: also accept a pair in PAIR, and keep it there. Its replicas are equal, so it needs no split or copy.
+    """
     FORCE = 0x20
     """Override a safety check. DELETE: delete the pair on this array only, if the peer is unreachable.
 

@@ -13,7 +13,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.cli.connection import AnonymousSession
 
-_ACTIONS: dict[PairOut, Action] = {PairOut.SPLIT: "split", PairOut.SWAP_RESYNC: "swap", PairOut.VERIFY: "verify"}
+_ACTIONS: dict[PairOut, Action] = {PairOut.SWAP_RESYNC: "swap", PairOut.VERIFY: "verify"}
 
 
 class PeerPairs:

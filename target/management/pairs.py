@@ -94,8 +94,8 @@ async def execute_forwarded(context: Context, request: ForwardRequest) -> Forwar
         if request.action == "verify":
             control.verify()
         else:
-            verb = PairVerb.SPLIT if request.action == "split" else PairVerb.SWAP_RESYNC
-            await control.request(PairRequest(verb, control.serial, request.expected_epoch, group=request.group))
+            swap = PairRequest(PairVerb.SWAP_RESYNC, control.serial, request.expected_epoch, group=request.group)
+            await control.request(replace(swap, no_copy=not control.replica.identity.is_stretched))
     except PairRefused as refused:
         return ForwardResult((refused.refusal.sense_key, refused.refusal.asc_ascq))
     return ForwardResult()

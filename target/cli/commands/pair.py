@@ -282,23 +282,6 @@ def _add_takeover_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(to=None)
 
 
-async def _swap_at_peer(
-    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter
-) -> dict[str, int]:
-    """Make the peer the primary, and return CCI's result for each pair. Raises UserError."""
-    peer = PeerPairs(session, units)
-    try:
-        return await take_over(peer, await refresh_status(peer, units, args), args.timeout_seconds, report)
-    except UserError:
-        for old, new in zip(units, await refresh_status(session, units, args), strict=True):
-            if (old.status.state, new.status.state) == (PairState.PAIR, PairState.PSUS):
-                raise UserError(
-                    f"swap {args.name}: interrupted after it had split the volume, so writes are not replicated",
-                    fix=f"repeat the command when {args.to} is connected and pairvol job list is empty",
-                ) from None
-        raise
-
-
 async def _promote(
     session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter, *, needs_peer: bool
 ) -> int:
@@ -324,7 +307,8 @@ async def _promote(
         report.note(args.name, f"{first.peer_name} is connected, so this is a swap, which loses nothing")
     plan.require_confirmation(is_forced=args.force)
     if is_at_peer:
-        results = await _swap_at_peer(session, units, args, report)
+        peer = PeerPairs(session, units)
+        results = await take_over(peer, await refresh_status(peer, units, args), args.timeout_seconds, report)
     else:
         results = await take_over_and_restore(session, units, args, owner, report)
     return OK if max(results.values()) <= TakeoverResult.PVOL_PSUE else USER_ERROR

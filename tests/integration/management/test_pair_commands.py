@@ -202,9 +202,7 @@ async def test_swap_and_verify_run_at_either_site(sites: Sites) -> None:
     assert "paris is not connected; see pairvol health" in await sites.refuse("berlin", "swap db --to paris")
 
 
-async def test_forwarded_swap_that_is_interrupted_reports_its_split(
-    sites: Sites, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_interrupted_forwarded_swap_leaves_no_split(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
 
     async def cut_before_swap(session: Any, spec: Any, request: Any, timeout: float) -> Any:
@@ -215,9 +213,9 @@ async def test_forwarded_swap_that_is_interrupted_reports_its_split(
     monkeypatch.setattr("target.cli.peer_pairs.call_array", cut_before_swap)
     line = "swap db --single --to paris"
     assert await asyncio.to_thread(main, ["-a", str(sites.a.state), "pair", *line.split()]) == 2
-    assert (await sites.a.status(DB)).state is PairState.PSUS
-    assert "interrupted after it had split the volume" in capsys.readouterr().err
+    assert (await sites.a.status(DB)).state is PairState.PSUE
     await sites.restore_link()
+    await sites.succeed("berlin", "wait db")
     assert "the primary site is paris" in await sites.succeed("berlin", line)
 
 

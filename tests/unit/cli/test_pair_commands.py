@@ -381,7 +381,7 @@ def test_volchk_exit_code_encodes_role_and_state(
         (P_VOL, False, TakeoverMethod.NONE, 0),
         (replace(DISCONNECTED, fence=FenceLevel.NEVER), False, TakeoverMethod.NONE, 0),
         (S_VOL, False, TakeoverMethod.SWAP, 1),
-        (replace(S_VOL, state=PairState.PAIR), False, TakeoverMethod.SPLIT_AND_SWAP, 1),
+        (replace(S_VOL, state=PairState.PAIR), False, TakeoverMethod.SWAP, 1),
         (replace(DISCONNECTED, role=PairRole.S_VOL), True, TakeoverMethod.FORCE, 2),
         (DISCONNECTED, True, TakeoverMethod.FORCE, 4),
     ],

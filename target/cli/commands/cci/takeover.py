@@ -33,10 +33,10 @@ from target.cli.selection import (
 )
 
 _TAKEOVER_EPILOG = """\
-Run this on the array that should get the P-VOL. A pair in PAIR is split and swapped; a pair in PSUS is swapped. A
-failover-ready stretched pair swaps without leaving PAIR, together with its consistency group. If the peer is
-unreachable, --force is required and prompts for the name. A forced takeover supersedes the peer's replica, which keeps
-its data until you choose the resync source: pairresync NAME --good p or --good s.
+Run this on the array that should get the P-VOL. A pair in PAIR swaps without leaving that state, and a pair in PSUS is
+swapped and resynced. A stretched pair swaps together with its consistency group. If the peer is unreachable, --force
+is required and prompts for the name. A forced takeover supersedes the peer's replica, which keeps its data until you
+choose the resync source: pairresync NAME --good p or --good s.
 
 exit status (for a group, the highest):
   0    nop: the volume is the P-VOL already
@@ -44,7 +44,7 @@ exit status (for a group, the highest):
   2    SVOL: the S-VOL was promoted by a forced takeover
   3    PVOL-SMPL: never returned by pairvol
   4    PVOL-PSUE: the P-VOL accepts writes again after a forced takeover
-  5    SVOL-SSUS: the pair was split, but the swap failed
+  5    SVOL-SSUS: never returned by pairvol
   221  the array rejected the command
   223  split brain: both replicas were written (EX_VOLCRE); run pairresync -swaps --good p or --good s
   225  the S-VOL is not current, or the peer is unreachable (EX_VOLCUR)
