@@ -10,7 +10,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError, fix_for_file
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
-from target.volumes.file_system import is_open_for_writing
+from target.volumes.file_system import is_open_for_writing, sync_parent_directory
 from target.volumes.path_errors import explain_open_error, explain_read_only_mode
 from target.volumes.volume_identity import read_volume_id
 
@@ -39,6 +39,15 @@ def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: 
         return os.open(path, flags, 0o600)
     except OSError as error:
         raise explain_open_error(path, error.errno, should_create=create, is_read_only=read_only) from error
+
+
+def persist_new_file(descriptor: int, path: Path) -> None:
+    """Make the name, size and attributes of a new volume file durable, as no flush would. Raises UserError."""
+    try:
+        os.fsync(descriptor)
+        sync_parent_directory(path.resolve())
+    except OSError as error:
+        raise UserError(f"volume file {path}: cannot be synced: {error.strerror}", fix="check its disk") from None
 
 
 def check_no_other_writer(path: Path) -> None:

@@ -36,7 +36,14 @@ from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
 from target.volumes.block_device import is_block_device
-from target.volumes.file_opening import extend_file, file_size, lock_and_size, open_descriptor, preallocate
+from target.volumes.file_opening import (
+    extend_file,
+    file_size,
+    lock_and_size,
+    open_descriptor,
+    persist_new_file,
+    preallocate,
+)
 from target.volumes.file_system import FileExtents, PageCache, is_on_memory_fs, read_cached, write_durably
 from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.uncached_reads import UncachedReads
@@ -171,6 +178,8 @@ class FileVolume:
             # A log beside a new file belongs to an earlier file of that name and must not be replayed.
             replay_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
             volume_id = ensure_volume_id(descriptor, path, new=new)
+            if new and not is_block_device(path):
+                persist_new_file(descriptor, path)
         except BaseException:
             os.close(descriptor)
             raise

@@ -55,7 +55,7 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
     new_id = generate_volume_id()
     try:
         os.setxattr(descriptor, VOLUME_ID_XATTR, new_id.encode(), 0 if new else os.XATTR_CREATE)
-        if not new:  # a new file's first flush persists the attribute; an existing file may never be flushed
+        if not new:  # the caller syncs a new file
             os.fsync(descriptor)
         return new_id
     except FileExistsError:  # another array that serves this write-protected file won the race
