@@ -508,6 +508,9 @@ class ArraySnapshots:
         """Invalidate all snapshots of an attached volume, and raise ``VolumeError`` unless their data is deleted."""
         if self.list_records(volume=volume):
             async with self._exclude_creation([volume]):
+                # If possible, the records come first. After a crash, a missing side file would keep the volume offline.
+                with suppress(VolumeError):
+                    await self._mark_invalid(volume, [each.number for each in self.list_records(volume=volume)], reason)
                 await self.invalidate(volume, reason)
                 for record in self.list_records(volume=volume):
                     await self.get_snapshots(volume).remove(record.number)

@@ -310,7 +310,7 @@ class VolumeDropIn:
                     await array.volumes[self.name].check_responds()
                     await array.snapshots.erase(self.name, "the volume was removed")
             if erased is not None:  # first, because no record of the file remains once the drop-in is gone
-                await access_store(erased, partial(os.truncate, erased, 0), CHANGE_TIMEOUT_SECONDS)
+                await access_store(erased, partial(_erase_file, erased), CHANGE_TIMEOUT_SECONDS)
 
         await self._write({}, prepare)
         await array.snapshots.forget(self.name)
@@ -406,6 +406,13 @@ async def _measure(store: BackingStore) -> tuple[int, bool]:
 
 async def _exists(path: Path) -> bool:
     return await access_store(path, partial(os.path.lexists, path))
+
+
+def _erase_file(path: Path) -> None:
+    """Durably discard the data of a file. Blocks."""
+    with path.open("r+b", buffering=0) as file:
+        file.truncate(0)
+        os.fsync(file.fileno())
 
 
 async def _delete_file(path: Path, *others: Path) -> None:
