@@ -10,7 +10,8 @@ the fact's change, that fact has been deleted. This gives three guarantees:
 
 1. If one version includes all changes of the other, the merge is that version.
 2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the later,
-   or the larger size. The array that merges them notes the other value in the catalog, for ``pairvol health``.
+   or else the larger of two sizes or numbers of snapshots to keep. The array that merges them notes an overridden
+   setting of a host, the administrator or the witness in the catalog, for ``pairvol health``.
 3. A merge never revives a removed host or mapping, or a replaced secret.
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
@@ -29,13 +30,14 @@ from typing import Any, NamedTuple
 from msgspec import field
 
 from storage_model.formats import Message, Stored, Unsigned, encode_json
-from storage_model.management.catalog import Catalog, Host, VolumeMapping
+from storage_model.management.catalog import Catalog, Host, SnapshotSchedule, VolumeMapping
 
 MAX_HISTORY = 1024
 """The number of changes that a version lists. It is assumed to include all older ones."""
 
 _HOST_SETTINGS = tuple(name for name in Host.__struct_fields__ if name != "mappings")
-_TABLES = {"size": "sizes", "overridden": "overridden", "schedule": "schedules", "backup": "backups"}
+_SCHEDULE_SETTINGS = SnapshotSchedule.__struct_fields__
+_TABLES = {"size": "sizes", "overridden": "overridden", "backup": "backups"}
 """The fields of the catalog in which each item is one fact, by the first part of its path."""
 _Path = tuple[str, ...]
 """The name of a fact. Its first two parts name the entry of the catalog to which it belongs. No part has a space."""
@@ -117,7 +119,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         for path in ours.keys() | theirs.keys():
             both = [(side[path], rival) for side, rival in ((ours, other), (theirs, self)) if path in side]
             unseen = [fact for fact, rival in both if not rival.includes(fact.stamp)]
-            if path[0] == "size" and len(unseen) == 2:
+            if _keeps_larger_value(path) and len(unseen) == 2:
                 facts[path] = max(unseen, key=lambda fact: (fact.value, fact.stamp))
             elif unseen or len(both) == 2:
                 facts[path] = max(unseen or (ours[path], theirs[path]), key=lambda fact: fact.stamp)
@@ -162,6 +164,11 @@ class _Fact(NamedTuple):
     value: Any
 
 
+def _keeps_larger_value(path: _Path) -> bool:
+    """Return True if the smaller of two concurrent values would take data away."""
+    return path[0] == "size" or (path[0], path[2:]) == ("schedule", ("keep",))
+
+
 def _describe_fact(path: _Path, value: object) -> str:
     """Return the setting of a host or of the installation. The ``repr`` of a value has no secret."""
     if len(path) == 4:
@@ -176,6 +183,8 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
         yield ("volume", name, "entry"), entry
     for kind, table in _TABLES.items():
         yield from (((kind, name), value) for name, value in getattr(catalog, table).items())
+    for name, schedule in catalog.schedules.items():
+        yield from ((("schedule", name, setting), getattr(schedule, setting)) for setting in _SCHEDULE_SETTINGS)
     for name, sites in catalog.kept.items():
         yield from ((("kept", name, site), True) for site in sites)
     for name in ("admin", "witness"):
@@ -188,7 +197,7 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
 
 
 def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizon: int) -> CatalogVersion:
-    """Assemble the catalog. A volume or a host that lacks one of its facts was removed during a concurrent change."""
+    """Assemble the catalog. An entry that lacks one of its facts was removed during a concurrent change."""
     catalog = Catalog()
     for (kind, name), paths in groupby(sorted(facts), lambda path: path[:2]):
         values = {path[2:]: facts[path].value for path in paths}
@@ -196,6 +205,8 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             catalog = replace(catalog, **{name: values[()]})
         elif kind in _TABLES:
             getattr(catalog, _TABLES[kind])[name] = values[()]
+        elif kind == "schedule" and len(values) == len(_SCHEDULE_SETTINGS):
+            catalog.schedules[name] = SnapshotSchedule(**{setting: value for (setting,), value in values.items()})
         elif kind == "kept":
             catalog.kept[name] = tuple(site for (site,) in values)
         elif kind == "volume" and len(values) == 2:

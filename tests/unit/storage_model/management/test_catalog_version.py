@@ -17,6 +17,7 @@ from storage_model.management.catalog import (
     Creation,
     Host,
     Removal,
+    SnapshotSchedule,
     VolumeEntry,
     VolumeMapping,
     VolumeSettings,
@@ -215,3 +216,16 @@ def test_overridden_witness_is_described_by_its_urls_without_secrets() -> None:
     early = CatalogVersion().commit(Catalog(witness=witness), "early", 1.0)
     late = CatalogVersion().commit(Catalog(witness=WitnessSettings(())), "late", 2.0)
     assert early.describe_overridden(late) == {"witness": "witness = https://192.0.2.9:2379"}
+
+
+@pytest.mark.parametrize("later_keep", [2, 5])
+def test_concurrent_changes_of_a_schedule_delete_no_snapshot_that_one_site_keeps(later_keep: int) -> None:
+    def change(version: CatalogVersion, every_seconds: int, keep: int, now: float) -> CatalogVersion:
+        schedule = SnapshotSchedule("1", every_seconds, keep)
+        return version.commit(version.catalog.with_schedule("db", schedule), str(now), now)
+
+    base = change(CatalogVersion(), 60, 2, now=1)
+    earlier = change(base, 60, 200, now=2)
+    later = change(base, 3600, later_keep, now=3)
+    for merged in earlier.merge(later), later.merge(earlier):
+        assert merged.catalog.schedules == {"db": SnapshotSchedule("1", 3600, 200)}
