@@ -72,7 +72,7 @@ class Creation(Stored, frozen=True):
         return epoch >= self.after_epoch + 2
 
 
-class Removal(Stored, frozen=True):
+class Removal(Stored, frozen=True, tag=True):
     """The order to delete a volume's pair, and to remove the volume from all sites except those in ``kept_at``."""
 
     kept_at: tuple[str, ...] = ()
@@ -88,6 +88,8 @@ class Removal(Stored, frozen=True):
     """The site that has ordered the removal without its peer. It does not wait for the peer, which erases nothing."""
     source: str = ""
     """The site whose data must outlive the pair. The removal is cancelled if that site loses the P-VOL or any data."""
+    ended_schedules: tuple[str, ...] = ()
+    """The names whose schedules and backups end with the volume, because they select no other."""
 
     def is_imposed_on(self, site: str) -> bool:
         """Return True if the peer of ``site`` has ordered the removal alone, and ``site`` is to lose its replica."""
@@ -99,6 +101,20 @@ class Removal(Stored, frozen=True):
         return self.alone_at in self.kept_at
 
 
+class Reconfiguration(Removal, frozen=True, kw_only=True):
+    """The order to replace a volume's pair by one with other ``settings``. Both sites keep their stores.
+
+    When both have deleted the old pair, the site ``source`` replaces the entry by that of the new one.
+    """
+
+    settings: VolumeSettings
+
+    def make_entry(self, epoch: int, size_bytes: int) -> "VolumeEntry":
+        """Return the entry of the new pair, given the source's epoch and the size of its volume."""
+        creation = Creation(self.source, after_epoch=epoch, should_overwrite=True)
+        return VolumeEntry(replace(self.settings, size_bytes=size_bytes), creation, adopted_at=self.kept_at)
+
+
 class VolumeEntry(Stored, frozen=True):
     """A replicated volume. Its pair has the same name."""
 
@@ -108,7 +124,7 @@ class VolumeEntry(Stored, frozen=True):
     """The sites whose local volume of this name becomes the replica. Any other site gets a new store."""
     files: dict[str, str] = field(default_factory=dict)
     """The requested paths of the new stores, by site."""
-    removal: Removal | None = None
+    removal: Removal | Reconfiguration | None = None
 
 
 class Account(Stored, frozen=True):
@@ -244,8 +260,9 @@ class Catalog(Stored, frozen=True):
             hosts[key] = replace(host, mappings=host.mappings - mapped | kept)
         served_at = tuple(site for site in sites if site != removal.hidden_at)
         kept_at = self.kept | ({name: served_at} if served_at else {})
+        scheduled = self._with_schedules_at(name, (removal.source,) if removal.source else served_at)
         return replace(
-            self._with_schedules_at(name, (removal.source,) if removal.source else served_at),
+            scheduled.without_schedules(removal.ended_schedules),
             volumes=_omit(self.volumes, name),
             sizes=_omit(self.sizes, name),
             kept=kept_at,

@@ -5,7 +5,7 @@ import json
 import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
@@ -17,6 +17,7 @@ from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns, Reloader
 from target.management.catalog.shared import SharedCatalog
+from target.management.intents import Intents, RunningIntent, StoredIntent
 from target.management.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
 from target.management.space import SpaceLedger
 from target.replication.link.interface import LinkDown
@@ -145,6 +146,7 @@ class Context:
     _space: SpaceLedger
     _catalog: SharedCatalog | None
     _scheduler: "Scheduler | None"
+    _intents: Intents | None
     _approval: _Approval | None = None  # None in a step, which the plan of its command covers
 
     @property
@@ -209,6 +211,18 @@ class Context:
         self.require_plan()
         with self.job.protected():
             return await self.reloader.apply(changes)
+
+    def intending(
+        self, intent: "Intent[RequestT]", subject: str, request: RequestT
+    ) -> AbstractAsyncContextManager[RunningIntent]:
+        """Return the block of a command's durable steps. If it is interrupted, ``intent`` runs with ``request``."""
+        self.require_plan()
+        return _require_state_directory(self._intents).holding(subject, StoredIntent(intent.name, request.as_json()))
+
+    def find_intent(self, intent: "Intent[RequestT]", subject: str) -> RequestT | None:
+        """Return the request that an earlier, interrupted command has stored for ``subject``."""
+        stored = _require_state_directory(self._intents).find(intent.name, subject)
+        return None if stored is None else _decode(intent.name, intent.request, stored.arguments)
 
     @asynccontextmanager
     async def this_site(self) -> AsyncIterator[None]:
@@ -408,6 +422,24 @@ class Step(Generic[RequestT, ResultT]):
     async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
         """Run the step for the peer."""
         return {"value": to_json_value(await self.function(context, _decode(self.name, self.request, arguments)))}
+
+
+@dataclass(frozen=True, slots=True)
+class Intent(Generic[RequestT]):
+    """The function that completes or undoes the interrupted command ``name``; see ``target.management.intents``."""
+
+    name: str
+    request: type[RequestT]
+    function: Callable[[Context, RequestT], Awaitable[None]]
+
+    async def resume(self, context: Context, arguments: JsonObject) -> None:
+        """Return when nothing is left to do. Raises UserError if the rest must wait."""
+        await self.function(context, _decode(self.name, self.request, arguments))
+
+
+def intent(name: str) -> Callable[[Callable[[Context, RequestT], Awaitable[None]]], Intent[RequestT]]:
+    """Make the decorated function resume the command ``name``. The annotation of its ``request`` is stored."""
+    return lambda function: Intent(name, get_type_hints(function)["request"], function)
 
 
 def handles(

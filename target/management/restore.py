@@ -1,7 +1,7 @@
 """The command ``snapshot restore``: its plan, its abort, and the wait for the pairs. [IO]"""
 
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 
 from storage_model.errors import UserError
@@ -19,7 +19,7 @@ from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.management.context import Context, PeerUnavailable, Wait, handles, is_link_trusted, step
+from target.management.context import Context, PeerUnavailable, Wait, handles, intent, is_link_trusted, step
 from target.management.snapshots import (
     check_disks_respond,
     check_names,
@@ -58,6 +58,15 @@ class _SwapRequest(Request, frozen=True):
     pair: str
 
 
+class _Restoration(Request, frozen=True):
+    """The pairs that a restore changes only for its duration."""
+
+    split_epochs: dict[str, int]
+    """The epoch in which it splits each pair that was not split before. A later split is the operator's."""
+    borrowed: tuple[str, ...]
+    """The active/passive pairs whose P-VOLs it takes from the peer."""
+
+
 @handles(SNAPSHOT_RESTORE)
 async def restore_snapshot(context: Context, request: RestoreRequest) -> RestoreResult:
     """Restore the volumes of a snapshot or abort that, and wait for the resync of their pairs."""
@@ -70,23 +79,18 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
     records = find_snapshot(array, request.name, request.snapshot)
     volumes = [record.volume for record in records]
     pairs, restored_bytes = array.restores.find_pairs(volumes), 0
-    s_vols = [each for each in pairs.controls if each.replica.role is PairRole.S_VOL]
     notes: list[str] = []
     old_wwids = _read_wwids(context, volumes)
     if request.abort:
         await context.present(_plan_abort(context, request, records, pairs))
-        await report_while(context, array.restores.abort(records[0].number), lambda: "stopping the restore")
     else:
         await context.present(plan := await _plan_restore(context, request, records, pairs))
         notes = [loss.text for loss in plan.losses if loss.kind is LossKind.HOST_DISK]
-        try:
+    async with _returning_pairs(context, pairs, notes):
+        if request.abort:
+            await report_while(context, array.restores.abort(records[0].number), lambda: "stopping the restore")
+        else:
             restored_bytes = await _restore(context, request, pairs)
-        except UserError as error:
-            has_moved = any(each.replica.role is PairRole.P_VOL for each in s_vols)
-            if has_moved and not array.snapshots.find_unfinished_restore(volumes[0]):
-                raise error.followed_by(*await _settle_pairs(context, pairs, s_vols)) from None
-            raise
-    notes += await _settle_pairs(context, pairs, s_vols)
     if added := [each for each in find_volumes(array, request.name) if each not in volumes]:
         notes.append(f"the snapshot does not include {', '.join(added)}, which kept the present data")
     return RestoreResult(
@@ -250,26 +254,108 @@ def _describe_progress(restore: Restore) -> str:
     return f"restoring {restore.label}: {format_bytes(restore.done_bytes)} of {format_bytes(restore.total_bytes)}"
 
 
-async def _settle_pairs(context: Context, pairs: RestoredPairs, s_vols: Sequence[PairControl]) -> list[str]:
-    """Wait for the resync, and return the active/passive P-VOLs of ``s_vols`` to the peer. Return the steps left."""
-    if not (controls := pairs.controls):
-        return []
-    peer, notes = context.array.config.peer_site_name, []
-    name = controls[0].group_name if len(controls) > 1 else controls[0].replica.identity.name
-    is_in_sync = await _wait_for_resync(context, pairs)
-    if not is_in_sync and controls[0].replica.is_connected:
-        notes.append(f"{name} is still suspended; see pairvol health")
-    elif not is_in_sync:
-        notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairvol health")
-    if moved := [each for each in s_vols if not each.replica.identity.is_stretched]:
+@asynccontextmanager
+async def _returning_pairs(context: Context, pairs: RestoredPairs, notes: list[str]) -> AsyncIterator[None]:
+    """Return the pairs to their present roles and states after the block. Add the steps that are left to ``notes``."""
+    if not pairs.controls:
+        yield
+        return
+    replicas = {each.replica.identity.name: each.replica for each in pairs.controls}
+    subject = " ".join(replicas)
+    earlier = context.find_intent(resume_restore, subject) or _Restoration({}, ())
+    split_epochs = {name: _predict_split(each) for name, each in replicas.items() if each.state is not PairState.PSUS}
+    borrowed = tuple(name for name, each in replicas.items() if _is_passive(each) or name in earlier.borrowed)
+    restoration = _Restoration(earlier.split_epochs | split_epochs, borrowed)
+    async with context.intending(resume_restore, subject, restoration) as running:
+        yield
+        left = await _settle_pairs(context, pairs, restoration)
+        running.is_kept = bool(left)
+        notes += left
+
+
+def _predict_split(replica: Replica) -> int:
+    """Return the epoch in which a restore splits the pair. At an S-VOL, a swap precedes it."""
+    return replica.record.committed.epoch + (1 if replica.role is PairRole.P_VOL else 2)
+
+
+def _is_passive(replica: Replica) -> bool:
+    return replica.role is PairRole.S_VOL and not replica.identity.is_stretched
+
+
+async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Restoration) -> list[str]:
+    """Wait for the resync, and return the borrowed P-VOLs to the peer. Return the steps that are left."""
+    first = pairs.controls[0]
+    peer = context.array.config.peer_site_name
+    name = first.group_name if len(pairs.controls) > 1 else first.replica.identity.name
+    notes = []
+    if await _wait_for_resync(context, pairs):
         with suppress(UserError):
-            if is_in_sync and moved[0].replica.role is PairRole.P_VOL:
-                async with context.both_sites() as site:
-                    await site.run(_take_back, _SwapRequest(moved[0].replica.identity.name))
-                await _wait_for_resync(context, pairs)
-        if moved[0].replica.role is PairRole.P_VOL:
-            notes.append(f"this site is now the primary; to change that, run pairvol pair swap {name} --to {peer}")
+            await _return_p_vols(context, restoration)
+            await _wait_for_resync(context, pairs)
+    elif first.replica.is_connected:
+        notes.append(f"{name} is still suspended; see pairvol health")
+    else:
+        notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairvol health")
+    if _list_borrowed(context, restoration):
+        notes.append(f"this site is the primary of {name} until it can return that role to {peer}")
     return notes
+
+
+@intent("snapshot restore")
+async def resume_restore(context: Context, request: _Restoration) -> None:
+    """Undo the split and the swap of a restore that has ended or has not begun. A forced takeover cancels both.
+
+    ``target.array.snapshots.restore`` itself continues a restore that has begun to change its volumes.
+    """
+    controls = _find_controls(context, (*request.split_epochs, *request.borrowed))
+    if any(each.replica.record.committed.superseded for each in controls):
+        return
+    unsettled = []
+    for control in controls:
+        replica = control.replica
+        name = replica.identity.name
+        if context.array.volumes.require(replica.identity.volume_name).unit.is_restoring:
+            raise UserError(f"the restore of {name} has not finished", fix="see pairvol health")
+        if not replica.is_connected:
+            raise UserError(f"{replica.sites.peer} is not connected", fix="see pairvol health")
+        epoch = replica.record.committed.epoch
+        is_own_split = replica.state is PairState.PSUS and epoch == request.split_epochs.get(name)
+        if is_own_split and replica.role is PairRole.P_VOL and replica.record.pending_restore is None:
+            await _change_pair(control, PairRequest(PairVerb.RESYNC, control.serial, epoch))
+        if replica.state in (PairState.COPY, PairState.PSUE) or replica.record.pending_restore or replica.is_in_doubt:
+            unsettled.append(name)
+    if unsettled:
+        raise UserError(f"{', '.join(unsettled)}: not in sync yet", fix="see pairvol health")
+    if all(each.replica.state is PairState.PAIR for each in controls):  # otherwise an operator has split them
+        await _return_p_vols(context, request)
+
+
+def _find_controls(context: Context, names: Iterable[str]) -> list[PairControl]:
+    """Return those of the pairs ``names`` that still exist."""
+    controls = {} if context.array.peer is None else context.array.peer.controls
+    found = (controls[name] for name in dict.fromkeys(names) if name in controls)
+    return [each for each in found if each.replica.role is not PairRole.SMPL]
+
+
+def _list_borrowed(context: Context, restoration: _Restoration) -> list[PairControl]:
+    """Return the borrowed pairs whose P-VOLs are still here. That of a quorum disk stays with a host that wins it."""
+    controls = [each for each in _find_controls(context, restoration.borrowed) if each.replica.role is PairRole.P_VOL]
+    return [] if any(each.replica.quorum_owner for each in controls) else controls
+
+
+async def _return_p_vols(context: Context, restoration: _Restoration) -> None:
+    if borrowed := _list_borrowed(context, restoration):
+        async with context.both_sites() as peer:
+            await peer.run(_take_back, _SwapRequest(borrowed[0].replica.identity.name))
+
+
+async def _change_pair(control: PairControl, request: PairRequest) -> None:
+    try:
+        await control.request(request)
+    except PairRefused as refused:
+        sites = control.replica.sites
+        problem = f"pair {control.replica.identity.name}: {request.verb.describe(sites)} refused"
+        raise UserError(f"{problem}: {refused.describe(sites)}", fix="see pairvol health") from None
 
 
 async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
@@ -296,9 +382,4 @@ async def _take_back(context: Context, request: _SwapRequest) -> None:
     name, peer = request.pair, context.array.peer
     if peer is None or (control := peer.controls.get(name)) is None:
         raise UserError(f"pair {name} is offline", fix="see pairvol health")
-    try:
-        await control.request(PairRequest(PairVerb.SWAP_RESYNC, control.serial, group=True))
-    except PairRefused as refused:
-        raise UserError(
-            f"pair {name}: swap refused: {refused.describe(peer.sites)}", fix="see pairvol health"
-        ) from None
+    await _change_pair(control, PairRequest(PairVerb.SWAP_RESYNC, control.serial, no_copy=True, group=True))

@@ -34,6 +34,7 @@ from target.iscsi.session import SessionKey
 from target.iscsi.transport import PortalConnection
 from target.management.catalog.shared import CATALOG, SharedCatalog
 from target.management.context import LOCK, UNLOCK, Context, Operation, Step, require_trusted_link
+from target.management.intents import Intents, StoredIntent
 from target.management.jobs import Job, Jobs
 from target.management.monitoring import keep_peer_events, record_health_changes
 from target.management.space import SpaceLedger
@@ -92,12 +93,14 @@ class ManagementService:
         self._jobs = Jobs()
         self._space = SpaceLedger()
         self._catalog: SharedCatalog | None = None
+        self._intents: Intents | None = None
         self.scheduler: Scheduler | None = None
         """The schedules and the vault, which the owner starts."""
         if array.config.state_dir is not None:
             from target.management.backup import scheduler  # see import_deferred_modules
 
             self._catalog = SharedCatalog(array, reloader.drop_ins, lambda: require_trusted_link(array))
+            self._intents = Intents(reloader.drop_ins)
             self.scheduler = scheduler.Scheduler(array, reloader, self._catalog, self._list_snapshots)
         self._peer_locks: dict[str, _PeerLock] = {}
         self._outboxes: WeakKeyDictionary[PortalConnection, _Outbox] = WeakKeyDictionary()
@@ -115,9 +118,34 @@ class ManagementService:
             from target.management.catalog.reconciler import Reconciler  # see import_deferred_modules
 
             _ = self._spawn(Reconciler(self._array, self._reloader, self._catalog).run())
+        if self._intents is not None:
+            _ = self._spawn(self._intents.resume_forever(self._resume))
+
+    async def _resume(self, name: str, stored: StoredIntent) -> None:
+        """Make one attempt to end the interrupted command ``name``, as a job. Raises only UserError."""
+        from target.management.table import INTENTS  # see import_deferred_modules
+
+        job = Job(name, "the array, after an interruption")
+        context = replace(self.new_context(job.origin, is_local=True), job=job)
+
+        async def attempt() -> None:
+            with self._jobs.listing(job):
+                await INTENTS[stored.command].resume(context, stored.arguments)
+
+        try:
+            await self._spawn(attempt())
+        except asyncio.CancelledError:
+            if job.cancelled_by is None or self._is_stopping:
+                raise
+            log.warning("%s: the interrupted command was cancelled by %s; see pairvol health", name, job.cancelled_by)
+        except (PairvolError, VolumeError, OSError) as error:
+            raise UserError.of(error) from None
+        except Exception as error:  # a bug in one intent must not end the others
+            log.debug("%s", name, exc_info=error)
+            raise UserError(f"internal error: {type(error).__name__}: {error}", fix="report this bug") from None
 
     async def stop(self) -> None:
-        """Cancel all commands and steps. Repeating a command after the next start completes it."""
+        """Cancel all commands and steps. Their stored intents are resumed after the next start."""
         self._is_stopping = True
         await self._tasks.stop()
         if self.scheduler is not None:
@@ -143,6 +171,7 @@ class ManagementService:
             self._space,
             self._catalog,
             self.scheduler,
+            self._intents,
         )
 
     def _spawn(self, coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":

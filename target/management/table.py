@@ -1,4 +1,4 @@
-"""The tables of management commands, and of the steps that a command may run at the peer. [IO]"""
+"""The tables of management commands, of the steps that they may run at the peer, and of their intents. [IO]"""
 
 from typing import Any, TypeVar
 
@@ -20,10 +20,10 @@ from target.management import (
 )
 from target.management.backup import restore as backup_restore
 from target.management.backup import schedules
-from target.management.context import CommandHandler, Operation, Step
+from target.management.context import CommandHandler, Intent, Operation, Step
 from target.management.volume import accept, add, facts, grow, image_import, remove, replace
 
-_OperationT = TypeVar("_OperationT", bound=Operation)
+_OperationT = TypeVar("_OperationT", bound=Operation | Intent[Any])
 _MODULES = (
     accept,
     add,
@@ -49,7 +49,7 @@ _MODULES = (
     snapshots,
     witness,
 )
-"""The modules that define functions with ``@handles`` or ``@step``."""
+"""The modules that define functions with ``@handles``, ``@step`` or ``@intent``."""
 
 
 def _collect(kind: type[_OperationT]) -> dict[str, _OperationT]:
@@ -63,3 +63,4 @@ def _collect(kind: type[_OperationT]) -> dict[str, _OperationT]:
 
 COMMANDS: dict[str, Operation] = _collect(CommandHandler)
 PEER_STEPS: dict[str, Step[Any, Any]] = _collect(Step)
+INTENTS: dict[str, Intent[Any]] = _collect(Intent)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from storage_model.errors import UserError
 from storage_model.health.facts import name_volume
-from storage_model.management.catalog import Catalog, Host, VolumeEntry
+from storage_model.management.catalog import Catalog, Host, Reconfiguration, VolumeEntry
 from target.management.catalog.host_drop_in import HOSTS_DROP_IN
 from target.management.catalog.revocations import publish_outline
 from target.management.catalog.shared import CATALOG_FILE, HOSTS, Progress
@@ -66,9 +66,11 @@ class CatalogChange:
                 context.progress(f"warning: the witness cannot pass this change to {self.absent_site} yet: {error}")
 
     async def remove_volume(self, name: str, entry: VolumeEntry) -> None:
-        """Commit an ``entry`` that has a removal. If the peer is connected, wait until the name is free again."""
+        """Commit an ``entry`` that has a removal. If the peer is connected, wait until it has ended."""
         await self.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
         await self.wait_for_removal(name)
+        if isinstance(entry.removal, Reconfiguration):
+            await self._wait((name_volume(name), HOSTS))
 
     async def wait_for_removal(self, name: str) -> None:
         """If the peer is connected and the volume ``name`` is being removed, wait until that ends or is cancelled."""

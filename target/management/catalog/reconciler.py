@@ -12,7 +12,8 @@ A new volume takes these steps:
 
 A removal reverses them: both sites hide the volume, the pair's leader deletes the pair, and each site removes its
 drop-in. The entry then leaves the catalog. If a site is to keep the data, only that site deletes the pair, and a
-failover before that cancels the removal. The reconciler never splits, resyncs or swaps a pair.
+failover before that cancels the removal. A reconfiguration is a removal that both sites survive, followed by a new
+volume on the same stores.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ from functools import partial
 
 from storage_model.errors import PairvolError, UserError
 from storage_model.health.facts import CatalogProblem, OverriddenValue, name_volume
-from storage_model.management.catalog import Catalog, Creation, Removal, VolumeEntry
+from storage_model.management.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
 from storage_model.management.catalog_version import CatalogVersion, Change
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
@@ -284,6 +285,8 @@ class Reconciler:
         if control.replica.role is not PairRole.SMPL or not control.replica.has_nothing_prepared:
             await self._delete_pair(volume, control, removal)
             return True
+        if self._must_wait_for_source(volume, removal):
+            return True  # the source may be in doubt, and without this pair would delete its own by force
         is_left_to_peer = serial not in removal.kept_at and (removal.kept_at or removal.alone_at not in ("", serial))
         if is_left_to_peer and control.replica.record.committed.wwid_holder == serial:
             # The peer has deleted the pair independently, perhaps after a takeover, and has kept the WWID too.
@@ -293,6 +296,13 @@ class Reconciler:
         else:
             await volume.remove(should_erase=removal.should_erase and removal.alone_at in ("", serial))
         return False
+
+    def _must_wait_for_source(self, volume: VolumeDropIn, removal: Removal) -> bool:
+        """Return True if the peer keeps the data, and has not finished its part of the removal, which comes first."""
+        if removal.source in ("", self._array.config.serial):
+            return False
+        progress = self._catalog.peer_progress
+        return progress is None or name_volume(volume.name) in progress.waiting
 
     def _ask_for_decision(self, volume: VolumeDropIn, removal: Removal) -> UserError:
         """Publish the commands that end a removal whose losses at this site are unconfirmed, and return the problem."""
@@ -317,11 +327,11 @@ class Reconciler:
         """Delete the pair as its leader once the peer is ready, or alone if the peer has no part in it."""
         replica, peer = control.replica, self._array.peer
         assert peer is not None
-        is_source, progress = removal.source == control.serial, self._catalog.peer_progress
+        is_source = removal.source == control.serial
         if is_source and not _is_current_p_vol(control):
             return
-        if removal.source and not is_source and (progress is None or name_volume(volume.name) in progress.waiting):
-            return  # the source deletes the pair first
+        if self._must_wait_for_source(volume, removal):
+            return
         is_abandoned = peer.lacks_counterpart(volume.name) or bool(control.pair.handshake.reject_reason)
         is_alone = removal.alone_at == control.serial or (is_abandoned and self._is_peer_ready(volume))
         if is_alone or (replica.is_leader and replica.is_connected and self._is_peer_ready(volume)):
@@ -344,23 +354,55 @@ class Reconciler:
         return await self._remove(volume, Removal(kept_at, dead_hosts=tuple(volume.list_reserving_hosts())))
 
     async def _forget_removed_volumes(self) -> None:
-        """Delete the entries whose removal both sites have completed."""
+        """Delete the entries whose removal both sites have completed, and add the successors of reconfigured ones."""
         version, own, peer = self._catalog.version, self._catalog.progress, self._catalog.peer_progress
-        if peer is None or own.digest != version.digest or not self._is_first_site:
+        if peer is None or own.digest != version.digest:
             return
         unfinished = {*own.waiting, *own.problems, *peer.waiting, *peer.problems}
-        entries = {name: entry for name, entry in version.catalog.volumes.items() if entry.removal is not None}
-        removed = {name: entry for name, entry in entries.items() if name_volume(name) not in unfinished}
+        removed = {
+            name: entry
+            for name, entry in version.catalog.volumes.items()
+            if entry.removal is not None and self._concludes(entry.removal) and name_volume(name) not in unfinished
+        }
+        successors = {name: self._make_successor(name, entry.removal) for name, entry in removed.items()}
         pairs = {pair.name for pair in self._reloader.config.pairs}.union(version.catalog.volumes)
-        unpaired = version.catalog.sizes.keys() - pairs
+        unpaired = version.catalog.sizes.keys() - pairs if self._is_first_site else set()
+        forgotten: list[str] = []
 
         def forget(catalog: Catalog) -> Catalog:
-            for name in (name for name, entry in removed.items() if catalog.volumes.get(name) == entry):
+            forgotten.extend(name for name, entry in removed.items() if catalog.volumes.get(name) == entry)
+            for name in forgotten:
                 catalog = catalog.without_volume(name)
             return replace(catalog, sizes={name: size for name, size in catalog.sizes.items() if name not in unpaired})
 
+        def add_successors(catalog: Catalog) -> Catalog:
+            for name in forgotten:
+                if (entry := successors[name]) is not None:
+                    catalog = catalog.with_volume(name, entry)
+            return catalog
+
         if removed or unpaired:
-            await self._catalog.change(forget)
+            await self._catalog.change(forget, *([add_successors] if any(successors.values()) else []))
+
+    def _concludes(self, removal: Removal) -> bool:
+        """Return True if this is the one site that deletes the entry of a completed ``removal``."""
+        if isinstance(removal, Reconfiguration):
+            return removal.source == self._array.config.serial
+        return self._is_first_site
+
+    def _make_successor(self, name: str, removal: Removal | None) -> VolumeEntry | None:
+        """Return the entry that follows a reconfiguration, unless this site no longer has the data to copy.
+
+        The machine or the volume may have been replaced since the order. The peer's replica is then the only one.
+        """
+        volume = self._array.volumes.get(name)
+        if not isinstance(removal, Reconfiguration) or volume is None or volume.config.pending is not None:
+            return None
+        deletion = self._array.metadata.load_pair(name).committed
+        wwid = self._array.metadata.wwid_for(volume.backend.volume_id)
+        if (deletion.wwid_holder, deletion.wwid) != (removal.source, wwid):
+            return None
+        return removal.make_entry(deletion.epoch, volume.size_bytes)
 
     @property
     def _is_first_site(self) -> bool:

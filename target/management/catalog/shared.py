@@ -104,9 +104,18 @@ class SharedCatalog:
         report = self._find_peer_report()
         return report.progress if report is not None and report.progress.digest == self.version.digest else None
 
-    async def change(self, compute: Callable[[Catalog], Catalog]) -> None:
-        """Durably replace the catalog with the result of ``compute``, which runs on a thread. Raises UserError."""
-        await self._save(lambda version: _commit(version, compute(version.catalog)))
+    async def change(self, *steps: Callable[[Catalog], Catalog]) -> None:
+        """Durably replace the catalog with the result of ``steps``, which run on a thread. Raises UserError.
+
+        They are stored together, but each is a change of its own. A volume that one removes and the next adds is new.
+        """
+
+        def compute(version: CatalogVersion) -> CatalogVersion:
+            for step in steps:
+                version = _commit(version, step(version.catalog))
+            return version
+
+        await self._save(compute)
 
     async def reread(self) -> None:
         """Merge the stored version, which a join has written. Raises UserError."""

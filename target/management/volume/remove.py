@@ -1,6 +1,6 @@
 """The commands ``volume remove`` and ``volume set``, which delete a volume's pair. [IO]
 
-``volume set`` keeps the volume. For another mode or group, it then replicates the volume again onto the same stores.
+``volume set`` keeps the volume. For another mode, group or fence level, it orders a new pair on the same stores.
 """
 
 from collections.abc import Sequence
@@ -9,7 +9,15 @@ from dataclasses import replace
 
 from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
 from storage_model.health.facts import name_volume
-from storage_model.management.catalog import Catalog, Creation, Mode, Removal, VolumeEntry, VolumeSettings
+from storage_model.management.catalog import (
+    Catalog,
+    Creation,
+    Mode,
+    Reconfiguration,
+    Removal,
+    VolumeEntry,
+    VolumeSettings,
+)
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.volumes import (
@@ -26,7 +34,7 @@ from target.configuration.volumes import Pending, check_name
 from target.management.catalog.change import CatalogChange, Unfinished, changing_catalog
 from target.management.catalog.shared import HOSTS
 from target.management.catalog.volume_drop_in import VolumeDropIn
-from target.management.context import Context, handles, step
+from target.management.context import Context, handles, intent, step
 from target.management.snapshots import list_space_needs
 from target.management.space import measure_allocation
 from target.management.volume import add
@@ -41,12 +49,19 @@ from target.management.volume.facts import (
     list_replicas,
     open_volume,
 )
+from target.replication.resync.data_scan import has_data
 from target.volumes.store_access import StoreUnresponsive
 
 
 class _RemovalRequest(Request, frozen=True):
     name: str
     erase: bool = False
+
+
+class _LocalRemoval(Request, frozen=True):
+    name: str
+    should_erase: bool
+    ended_schedules: tuple[str, ...]
 
 
 @handles(VOLUME_REMOVE)
@@ -72,17 +87,15 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
         is_replicated = not is_local and bool(replicas or entry)
         # An absent peer may keep serving the volume, and then still needs its schedules.
-        emptied = [] if is_replicated and change.absent_site else _list_emptied_names(change, name, replicas)
+        emptied = () if is_replicated and change.absent_site else _list_emptied_names(change, name, replicas)
         plan += _plan_schedule_ends(change.catalog, emptied)
         await context.present(plan + _plan_absent_peer(change, name) if is_replicated else plan)
         if is_local:
-            with context.job.protected():
-                await _remove_local(change, volume, dead_hosts, should_erase=request.erase)
+            await _remove_local(context, volume, _LocalRemoval(name, request.erase, emptied), dead_hosts)
         elif is_replicated:
             kept_at = tuple(site.facts.serial for site, each in replicas if not each.is_managed)
-            await _unpair(change, name, replicas, Removal(kept_at, request.erase, dead_hosts))
+            await _unpair(change, name, replicas, Removal(kept_at, request.erase, dead_hosts, ended_schedules=emptied))
         if emptied:
-            await change.commit(lambda catalog: catalog.without_schedules(emptied))
             context.progress(f"the schedules of {', '.join(emptied)} have ended")
     stores = (
         RemovedStore(
@@ -98,7 +111,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
 
 def _list_emptied_names(
     change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeFacts]]
-) -> list[str]:
+) -> tuple[str, ...]:
     """Return the scheduled names, of the volume and its group, that select no volume after its removal."""
     config, catalog = change.context.reloader.config, change.catalog
     names = {each for _, volume in replicas if volume.is_managed for each in (name, volume.settings.group)}
@@ -108,7 +121,7 @@ def _list_emptied_names(
     schedules = (*catalog.schedules.items(), *catalog.backups.items())
     if not any(volume.has_pair for _, volume in replicas):  # the peer may have a volume of the same name
         names -= {key for key, each in schedules if each.site != config.serial}
-    return sorted(names.intersection(key for key, _ in schedules))
+    return tuple(sorted(names.intersection(key for key, _ in schedules)))
 
 
 def _plan_schedule_ends(catalog: Catalog, names: Sequence[str]) -> Plan:
@@ -173,12 +186,14 @@ async def _plan_removal(site: InspectedSite, volume: VolumeFacts, name: str, *, 
 
 @step("volume.check-removal", is_read_only=True)
 async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Loss, ...]:
-    """Return the snapshots and exports that the removal loses at this site. Raises UserError."""
+    """Return the data, snapshots and exports that the removal loses at this site. Raises UserError."""
     volume = open_volume(context, request.name)
     volume.check_snapshots(may_lose=True)
     if request.erase:
         await _check_erasable(context, volume)
     losses = list(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
+    if request.erase and await has_data(context.array.volumes[volume.name].store):
+        losses.append(Loss(LossKind.DATA, f"the data of volume {volume.name} at {context.site} is erased"))
     if volume.require().memory and context.array.volumes.get_used_bytes(volume.name):
         losses.append(Loss(LossKind.DATA, f"volume {volume.name} loses its data, which is only in memory"))
     if _find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
@@ -216,28 +231,53 @@ def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
 
 
 async def _remove_local(
-    change: CatalogChange, volume: VolumeDropIn, dead_hosts: Sequence[str], *, should_erase: bool
+    context: Context, volume: VolumeDropIn, removal: _LocalRemoval, dead_hosts: Sequence[str]
 ) -> None:
-    before, serial = volume.require().pending, change.context.array.config.serial
-    await volume.set_pending(Pending.REMOVE)
-    try:
-        volume.check_unreserved(dead_hosts)  # a host may have registered since the plan
-    except UserError:
-        await volume.set_pending(before)
-        raise
-    if change.catalog.without_local_volume(serial, volume.name) != change.catalog:
-        alone = replace(change, peer=None)  # the change has no effect at the peer
-        await alone.commit(lambda catalog: catalog.without_local_volume(serial, volume.name), HOSTS)
-    await volume.remove(should_erase=should_erase)
+    before = volume.require().pending
+    with context.job.protected():
+        async with context.intending(resume_removal, volume.name, removal):
+            await volume.set_pending(Pending.REMOVE)
+            try:
+                volume.check_unreserved(dead_hosts)  # a host may have registered since the plan
+            except UserError:
+                await volume.set_pending(before)
+                raise
+            await _remove_hidden(context, volume, removal)
+
+
+@intent("volume remove")
+async def resume_removal(context: Context, request: _LocalRemoval) -> None:
+    """Complete the removal of a local volume if it has been hidden from its hosts."""
+    async with context.this_site():
+        volume = open_volume(context, request.name)
+        if volume.config is not None and volume.config.pending is Pending.REMOVE:
+            await _remove_hidden(context, volume, request)
+
+
+async def _remove_hidden(context: Context, volume: VolumeDropIn, removal: _LocalRemoval) -> None:
+    def forget(catalog: Catalog) -> Catalog:
+        catalog = catalog.without_local_volume(context.array.config.serial, volume.name)
+        return catalog.without_schedules(removal.ended_schedules)
+
+    change = CatalogChange(context, None)  # the change has no effect at the peer
+    if forget(change.catalog) != change.catalog:
+        await change.commit(forget, HOSTS)
+    await volume.remove(should_erase=removal.should_erase)
 
 
 async def _unpair(
     change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeFacts]], removal: Removal
 ) -> None:
     """Commit ``removal``, and wait for it. If a site refuses it while the pair exists, serve the volume as before."""
-    context, before = change.context, change.catalog.volumes.get(name)
-    if before is None:  # a replacement site has drop-ins for the pairs that were hand-written at its predecessor
-        before = VolumeEntry(replicas[0][1].settings, Creation(""), tuple(site.facts.serial for site, _ in replicas))
+    context = change.context
+    # A replacement site has drop-ins for the pairs that were hand-written at its predecessor, and no entry.
+    sites = tuple(site.facts.serial for site, _ in replicas)
+    before = change.catalog.volumes.get(name) or VolumeEntry(replicas[0][1].settings, Creation(""), sites)
+
+    def is_same_pair() -> bool:
+        entry = change.catalog.volumes.get(name)
+        return entry is not None and replace(entry, removal=None) == replace(before, removal=None)
+
     with_snapshots = tuple(site.facts.serial for site, volume in replicas if volume.has_snapshots)
     removal = replace(removal, loses_snapshots_at=with_snapshots)  # the plan has listed them
     if (earlier := _find_imposed_removal(context, name)) is not None and earlier.is_kept_alone:
@@ -249,11 +289,12 @@ async def _unpair(
     except Unfinished:
         raise
     except UserError:
-        if (control := open_volume(context, name).control) is not None and control.replica.role is not PairRole.SMPL:
+        control = open_volume(context, name).control
+        if is_same_pair() and control is not None and control.replica.role is not PairRole.SMPL:
             with suppress(UserError):
                 await change.commit(lambda catalog: catalog.with_volume(name, before), name_volume(name))
         raise
-    if (entry := change.catalog.volumes.get(name)) is not None and entry.removal is None:
+    if is_same_pair() and change.catalog.volumes[name].removal is None:
         raise UserError(
             f"the primary replica of {name} has moved or failed during the command, so nothing was changed",
             fix="see pairvol health",
@@ -370,7 +411,7 @@ async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
 async def _replicate_again(
     change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
 ) -> None:
-    """Delete the pair, and create it with other ``settings``. The P-VOL serves its hosts throughout."""
+    """Replace the pair by one with other ``settings``. The P-VOL serves its hosts throughout."""
     context, replicas = (
         change.context,
         sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL),
@@ -401,12 +442,7 @@ async def _replicate_again(
     plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses)
     await context.present(plan + await target.site.run(plan_overwriting, VolumeRequest(name)))
     kept_at = source.facts.serial, target.facts.serial
-    removal = Removal(kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial, source=source.facts.serial)
-    try:
-        await _unpair(change, name, replicas, removal)
-    except Unfinished as error:
-        command = settings.format_set_command(name)
-        raise UserError(error.problem, fix=f"volume {name} may not be replicated until you run {command}") from None
-    addition = await add.plan_addition(change, await inspect_sites(change.sites, name), name, settings)
-    assert addition is not None, "the pair has just been deleted"
-    await add.replicate(change, name, addition)
+    order = Reconfiguration(
+        kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial, source=source.facts.serial, settings=settings
+    )
+    await _unpair(change, name, replicas, order)

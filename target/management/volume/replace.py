@@ -1,7 +1,7 @@
 """The command ``volume move``, which gives one site's replica a new backing store and resyncs it. [IO]
 
 The replica is durably marked as rolled back before its store changes, so it serves no host and is no resync source
-after a crash at any point. The drop-in is written next, and the resync starts last.
+after a crash at any point. The drop-in is written next, and the resync starts last. A stored intent covers all three.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from target.configuration.schema import Document
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.catalog.volume_drop_in import probe_file_data
-from target.management.context import Context, Site, Wait, handles, require_trusted_link, step
+from target.management.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.snapshots import list_abort_losses
 from target.management.space import list_store_needs
 from target.management.volume.accept import (
@@ -137,8 +137,23 @@ async def replace_store(context: Context, request: _Order) -> ReplaceResult:
         await access_store(path, partial(_create_if_empty, path, move.size_bytes), CHANGE_TIMEOUT_SECONDS)
     except OSError as error:
         raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
-    await _switch(context, move)
+    async with context.intending(resume_move, request.pair, replace(request, file=str(path))):
+        await _switch(context, move)
     return ReplaceResult(volume.name, context.site, str(path), str(old), True, "")
+
+
+@intent("volume move")
+async def resume_move(context: Context, request: _Order) -> None:
+    """Complete a move that has given up the local replica, unless that now has losses that were not confirmed."""
+
+    def has_begun() -> bool:
+        control = _find_control(context, request.pair)
+        return control is not None and control.replica.is_rolled_back
+
+    if has_begun():
+        async with context.both_sites():
+            if has_begun():
+                await context.run(replace_store, request)
 
 
 @step("volume.check-source", is_read_only=True)

@@ -303,6 +303,13 @@ async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: Ma
     assert not await describe(paris) and await describe(berlin, "mode") == {"db": ("local",)}
 
 
+async def test_removal_erases_data_only_with_force(sites: ManagedSites) -> None:
+    with pytest.raises(UserError, match="the data of volume db at paris is erased"):
+        await sites.berlin.manage("volume remove", name="db", erase=True)
+    await sites.berlin.manage("volume remove", name="db", erase=True, force=True)
+    assert not (sites.paris.state / "db.img").exists()
+
+
 async def test_removal_deletes_the_snapshots_of_the_peer_only_with_force(sites: ManagedSites) -> None:
     await sites.paris.manage("snapshot create", name="db", snapshot="monday")
     with pytest.raises(UserError, match="volume db loses its snapshots at paris: monday"):
