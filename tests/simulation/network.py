@@ -67,6 +67,9 @@ class _Socket:
     def dup(self) -> AbstractContextManager["_Socket"]:
         return nullcontext(self)
 
+    def setsockopt(self, level: int, option: int, value: object) -> None:
+        """Do nothing, because the network has no options."""
+
     def listen(self, backlog: int) -> None:
         """Do nothing, because every connection is accepted."""
 

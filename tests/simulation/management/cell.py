@@ -1,0 +1,205 @@
+"""One cell: a command that a fault interrupts after a given durable step, and the state in which the sites settle."""
+
+import asyncio
+import json
+import os
+import pickle
+import sys
+import time
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any, TypeVar
+
+from scripts.harness.managed_sites import ManagedSite
+from target.assembly.running_array import import_deferred_modules
+from target.cli.table import load_commands
+from tests.simulation.management.invocations import NODE, SETUP, Invocation
+from tests.simulation.management.observation import State, observe, read_wwids
+from tests.simulation.management.state_disk import read_image
+from tests.simulation.management.world import ADDRESSES, Backup, World
+from tests.simulation.management.writer import Writer
+from tests.simulation.run import run_until_violation
+
+OUTAGE_SECONDS = 8.0
+SETTLE_SECONDS = 20.0
+"""The time after the repair in which the sites must complete or undo the command, without an operator."""
+_START_SECONDS = 2.0
+_BUSY_PAUSE_SECONDS = 0.02
+"""The host's pause between two writes while the command runs undisturbed."""
+_LOG_LINES = 400
+
+T = TypeVar("T")
+
+
+class Fault(StrEnum):
+    KILL_BERLIN = "kill-berlin"
+    KILL_PARIS = "kill-paris"
+    POWER_BERLIN = "power-berlin"
+    POWER_PARIS = "power-paris"
+    CUT_LINK = "cut-link"
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The states before and after a command, its exit status, and the number of its durable steps before the fault."""
+
+    before: State
+    after: State
+    status: int
+    steps: int
+
+
+class CellFailed(Exception):
+    """A run has violated an invariant of the simulator, or has raised an exception."""
+
+
+class Lab:
+    """An installation in the empty directory ``root``, on a fresh copy of which each cell runs."""
+
+    def __init__(self, root: Path, *, verbose: bool = False) -> None:
+        import_deferred_modules()  # once, instead of in each cell
+        load_commands()
+        self._root = root
+        self._is_verbose = verbose
+        self._backup = asyncio.run(_init_and_join(root))
+        self._backup, self._host = self._run_in_child(_add_volumes)
+
+    def run(self, invocation: Invocation, fault: Fault | None = None, step: int = 0) -> Outcome:
+        """Run a command, and inject ``fault`` after its durable step number ``step``. Raises CellFailed."""
+        return self._run_in_child(
+            lambda world: _Cell(world, self._host, fault, step).run(invocation),
+            verbose=self._is_verbose and fault is not None,
+        )
+
+    def _run_in_child(self, scenario: Callable[[World], Coroutine[Any, Any, T]], *, verbose: bool = False) -> T:
+        """Run ``scenario`` in a process of its own, because killed arrays leave descriptors and global state."""
+        reader, writer = os.pipe()
+        if not (pid := os.fork()):
+            sys.unraisablehook = lambda unraisable: None  # the coroutines of killed arrays never end
+            try:
+                with open(writer, "wb") as pipe:
+                    pickle.dump(self._simulate(scenario, verbose), pipe)
+            finally:
+                os._exit(0)
+        os.close(writer)
+        with open(reader, "rb") as pipe:
+            data = pipe.read()
+        os.waitpid(pid, 0)
+        result: T | CellFailed = pickle.loads(data) if data else CellFailed("the process has died")  # noqa: S301 - ours
+        if isinstance(result, CellFailed):
+            raise result
+        return result
+
+    def _simulate(self, scenario: Callable[[World], Coroutine[Any, Any, T]], verbose: bool) -> T | CellFailed:
+        world = World(self._root, self._backup)
+        results: list[T] = []
+
+        async def run() -> None:
+            for site in world.sites.values():
+                site.start()
+            await asyncio.sleep(_START_SECONDS)
+            results.append(await scenario(world))
+
+        with world.installed(verbose=verbose):
+            run_until_violation(world, run())
+        if verbose:
+            print(*world.journal.tail(_LOG_LINES), sep="\n", flush=True)
+        return CellFailed(world.journal.violations[0]) if world.journal.violations else results[0]
+
+
+async def _init_and_join(root: Path) -> Backup:
+    """Set up both sites with real processes, and return their state."""
+    berlin, paris = (ManagedSite(root, name, host=address) for name, address in ADDRESSES.items())
+    token = berlin.init("http://127.0.0.1:9")  # no request goes there before a volume needs the witness
+    try:
+        await berlin.start()
+        await paris.join(token)
+        await paris.start()
+        await paris.until_linked()
+    finally:
+        await asyncio.gather(berlin.stop(), paris.stop())
+    return Backup({site.site: read_image(site.state) for site in (berlin, paris)}, {}, time.time())
+
+
+async def _add_volumes(world: World) -> tuple[Backup, dict[str, Any]]:
+    """Return the installation with its volumes, and the settings of its host."""
+    for line in SETUP:
+        await world.must(line)
+    host = json.loads(await world.must(f"host add {NODE} --volume db log solo --json"))
+    return await world.stop(), host
+
+
+class _Cell:
+    def __init__(self, world: World, host: dict[str, Any], fault: Fault | None, step: int) -> None:
+        self._world = world
+        self._writer = Writer(world, host)
+        self._fault = fault
+        self._step = step
+        self._steps = 0
+        self._repair: asyncio.Task[None] | None = None
+
+    async def run(self, invocation: Invocation) -> Outcome:
+        world = self._world
+        await world.must("pair swap db")  # either site may have taken over when both stopped
+        await world.must("pair wait db protected")
+        await self._write_for(_START_SECONDS)
+        for line in invocation.prepare:
+            await world.must(line)
+        await self._write_for(_START_SECONDS)
+        wwids = await read_wwids(world)
+        before = await observe(world, self._writer, wwids)
+
+        idle_pause_seconds = self._writer.pause_seconds
+        self._writer.pause_seconds = _BUSY_PAUSE_SECONDS
+        self._writer.start()
+        world.loop.call_later(1.0, setattr, self._writer, "pause_seconds", idle_pause_seconds)
+        world.on_step = self._on_step
+        reply = await world.pairvol(invocation.line, invocation.site)
+        world.on_step = lambda: None
+        if self._repair is not None:
+            await self._repair
+        await asyncio.sleep(SETTLE_SECONDS)
+        await self._writer.stop()
+        return Outcome(before, await observe(world, self._writer, wwids), reply.status, self._steps)
+
+    async def _write_for(self, seconds: float) -> None:
+        self._writer.start()
+        await asyncio.sleep(seconds)
+        await self._writer.stop()
+
+    def _on_step(self) -> None:
+        if self._repair is not None:
+            return
+        self._steps += 1
+        if self._fault is not None and self._steps == self._step:
+            self._world.journal.fault(self._fault)
+            # The caller is an array, which must not take this task with it.
+            self._repair = self._world.loop.create_task(self._inject(self._fault), context=Context())
+
+    def _inject(self, fault: Fault) -> Coroutine[Any, Any, None]:
+        """Inject ``fault`` at once, and return the coroutine that repairs it."""
+        network = self._world.network
+        ends = tuple(ADDRESSES.values())
+
+        async def repair_link() -> None:
+            await asyncio.sleep(OUTAGE_SECONDS)
+            network.unblock(*ends)
+            network.unblock(*reversed(ends))
+
+        if fault is Fault.CUT_LINK:
+            network.block(*ends)
+            network.block(*reversed(ends))
+            return repair_link()
+        kind, _, name = fault.partition("-")
+        site = self._world.sites[name]
+        crash = site.freeze(loses_power=kind == "power")
+
+        async def restart() -> None:
+            crash()
+            await asyncio.sleep(OUTAGE_SECONDS)
+            site.start()
+
+        return restart()

@@ -1,0 +1,38 @@
+"""Deliberate bugs in the control layer, each of which the sweep must catch."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import NamedTuple
+from unittest.mock import patch
+
+from target.management import intents
+from target.management.catalog.reconciler import Reconciler
+from target.volumes import file_volume
+
+
+class Mutant(NamedTuple):
+    """The replacement of an attribute, and a pattern of cells of which at least one catches it."""
+
+    owner: object
+    attribute: str
+    replacement: object
+    cells: str
+
+
+MUTANTS = {
+    "intent-forgotten": Mutant(intents, "_load", lambda drop_ins: {}, "remove-local/kill-berlin/[6-8]"),
+    "new-file-not-synced": Mutant(
+        file_volume, "persist_new_file", lambda descriptor, path: None, "add-local/power-berlin/[5-7]"
+    ),
+    "successor-forgotten": Mutant(Reconciler, "_make_successor", lambda *arguments: None, "set-group/cut-link/9"),
+}
+
+
+@contextmanager
+def apply_mutant(name: str | None) -> Iterator[None]:
+    """Apply the named mutant for the duration of the block. None applies none."""
+    with ExitStack() as patches:
+        if name is not None:
+            mutant = MUTANTS[name]
+            patches.enter_context(patch.object(mutant.owner, mutant.attribute, mutant.replacement))
+        yield

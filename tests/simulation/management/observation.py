@@ -1,0 +1,71 @@
+"""The state of an installation, as the commands of ``pairvol`` and a host show it."""
+
+import json
+from typing import Any
+
+from tests.simulation.management.state_disk import FileImage
+from tests.simulation.management.world import World
+from tests.simulation.management.writer import Writer
+
+State = dict[str, str]
+"""A description of each volume, host, snapshot and other subject, by site and name."""
+
+_VOLUME_KEYS = "size", "mode", "group", "fence", "lun", "file", "pending", "is_offline", "pair_state", "reserved_by"
+_HOST_KEYS = "volumes", "near", "read_only"
+
+
+async def observe(world: World, writer: Writer, wwids: dict[str, str]) -> State:
+    """Return the present state. ``wwids`` is the result of :func:`read_wwids` before the command."""
+    state: State = {}
+    for site in world.sites:
+        state |= {f"{site}: {key}": value for key, value in (await _observe_site(world, site, wwids)).items()}
+    for host in (host for site in (await _query(world, "host list"))["sites"] for host in _name_hosts(site)):
+        state[host["name"]] = _select(host, _HOST_KEYS)
+    for each in (await _query(world, "snapshot list"))["snapshots"]:
+        if each["kind"] == "user":
+            subject = f"{each['site']}: snapshot {each['name']} {each['snapshot']}"
+            state[subject] = _select(each, ("state", "exported_to"))
+    for each in (await _query(world, "site list"))["sites"]:
+        state[f"{each['name']}: addresses"] = _select(each, ("link_address", "portals"))
+    for volume in writer.volumes:
+        state[f"host's data in {volume}"] = await writer.check(volume)
+    return state
+
+
+async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State:
+    state: State = {}
+    health = await _query(world, "health", site)
+    state["health"] = " ".join(sorted({f"{each['kind']}({each['subject']})" for each in health["findings"]}))
+    # An active/active volume fails over by itself, so its primary may be at either site.
+    primaries = {each["name"]: each["primary"] for each in health["volumes"] if each["kind"] != "active/active"}
+    for volume in (await _query(world, "volume list", site))["volumes"]:
+        name = volume["name"]
+        is_renamed = volume["wwid"] != wwids.get(name, volume["wwid"])
+        state[f"volume {name}"] = f"{_select(volume, _VOLUME_KEYS)} {primaries.get(name)} {'new WWID' * is_renamed}"
+        if volume["pair_state"].startswith(("in sync", "armed")) and site == "berlin":
+            verification = await world.pairvol(f"volume verify {name}")
+            state[f"replicas of {name}"] = "differ" if verification.status else "equal"
+    schedules = (await _query(world, "snapshot schedule", site))["schedules"]
+    state["schedules"] = " ".join(each["name"] for each in schedules)
+    stores = sorted(world.sites[site].disk.root.glob("*.img"))
+    state["files with data"] = " ".join(path.name for path in stores if FileImage.read(path).extents)
+    return state
+
+
+async def read_wwids(world: World) -> dict[str, str]:
+    """Return the WWID of each volume at berlin."""
+    return {volume["name"]: volume["wwid"] for volume in (await _query(world, "volume list"))["volumes"]}
+
+
+async def _query(world: World, command: str, site: str = "berlin") -> Any:
+    reply = await world.pairvol(f"{command} --json", site)
+    assert reply.output, f"{site}: pairvol {command}: {reply.error}"
+    return json.loads(reply.output)
+
+
+def _name_hosts(site: dict[str, Any]) -> list[dict[str, Any]]:
+    return [host | {"name": f"{site['site']}: host {host['name']}"} for host in site["hosts"]]
+
+
+def _select(row: dict[str, Any], keys: tuple[str, ...]) -> str:
+    return " ".join(str(row[key]).rpartition("/")[2] if key == "file" else str(row[key]) for key in keys)

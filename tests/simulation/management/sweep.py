@@ -1,0 +1,112 @@
+"""The cells of the sweep, their parallel execution, and the verdict on each."""
+
+import multiprocessing
+import signal
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from fnmatch import fnmatchcase
+from functools import cache
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory, mkdtemp
+
+from tests.simulation.management.cell import CellFailed, Fault, Lab, Outcome
+from tests.simulation.management.invocations import INVOCATIONS, Invocation
+from tests.simulation.management.mutants import apply_mutant
+
+
+class Verdict(StrEnum):
+    COMPLETED = "completed"
+    UNDONE = "undone"
+    FAILED = "FAILED"
+
+
+@dataclass(frozen=True, slots=True)
+class CellResult:
+    """The verdict on the cell ``COMMAND/FAULT/STEP``. ``problem`` is the reason for a failure."""
+
+    name: str
+    verdict: Verdict
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The cells that match one of the shell ``patterns``, of which each command runs ``sample`` if that is not 0."""
+
+    patterns: tuple[str, ...] = ("*",)
+    sample: int = 0
+    seed: int = 0
+    mutant: str | None = None
+
+    def list_invocations(self) -> list[Invocation]:
+        commands = [pattern.partition("/")[0] for pattern in self.patterns]
+        return [each for each in INVOCATIONS if any(fnmatchcase(each.name, command) for command in commands)]
+
+    def list_cells(self, invocation: Invocation, steps: int) -> list[tuple[Fault, int]]:
+        """Return the fault and the step of each selected cell of a command that takes ``steps`` durable steps."""
+        patterns = [pattern + "/*" * (2 - pattern.count("/")) for pattern in self.patterns]
+        cells = [
+            (fault, step)
+            for fault in Fault
+            for step in range(1, steps + 1)
+            if any(fnmatchcase(f"{invocation.name}/{fault}/{step}", pattern) for pattern in patterns)
+        ]
+        if not 0 < self.sample < len(cells):
+            return cells
+        return sorted(Random(f"{self.seed} {invocation.name}").sample(cells, self.sample))
+
+
+def judge(name: str, invocation: Invocation, undisturbed: Outcome, outcome: Outcome) -> CellResult:
+    """Compare the state after an interrupted command with those before and after the ``undisturbed`` one."""
+    if outcome.after == undisturbed.after:
+        return CellResult(name, Verdict.COMPLETED)
+    if outcome.after != undisturbed.before:
+        found = outcome.after.items()
+        nearest = min(undisturbed.after, undisturbed.before, key=lambda state: len(state.items() ^ found))
+        subjects = sorted({subject for subject, _ in nearest.items() ^ found})
+        differences = "; ".join(f"{subject}: {outcome.after.get(subject)}" for subject in subjects)
+        label = "after" if nearest is undisturbed.after else "before"
+        return CellResult(name, Verdict.FAILED, f"half done; unlike the state {label} the command: {differences}")
+    if outcome.status == invocation.success:
+        return CellResult(name, Verdict.FAILED, "the command reported success, but had no effect")
+    return CellResult(name, Verdict.UNDONE)
+
+
+@cache
+def _get_lab(directory: str, verbose: bool) -> Lab:
+    """Return the installation of this process."""
+    return Lab(Path(mkdtemp(dir=directory)), verbose=verbose)
+
+
+def _sweep_command(job: tuple[Invocation, Selection, str, bool]) -> list[CellResult]:
+    invocation, selection, directory, verbose = job
+    lab = _get_lab(directory, verbose)
+    results = []
+    with apply_mutant(selection.mutant):
+        try:
+            undisturbed = lab.run(invocation)
+        except CellFailed as error:
+            return [CellResult(invocation.name, Verdict.FAILED, f"without a fault: {error}")]
+        if undisturbed.status != invocation.success:
+            return [CellResult(invocation.name, Verdict.FAILED, f"without a fault: exit status {undisturbed.status}")]
+        if problems := [each for each in undisturbed.after.values() if "not_created" in each or "differ" in each]:
+            return [CellResult(invocation.name, Verdict.FAILED, f"without a fault: {problems[0]}")]
+        for fault, step in selection.list_cells(invocation, undisturbed.steps):
+            name = f"{invocation.name}/{fault}/{step}"
+            try:
+                results.append(judge(name, invocation, undisturbed, lab.run(invocation, fault, step)))
+            except CellFailed as error:
+                results.append(CellResult(name, Verdict.FAILED, str(error)))
+    return results
+
+
+def sweep(selection: Selection, jobs: int = 1, *, verbose: bool = False) -> Iterator[Sequence[CellResult]]:
+    """Yield the results of each selected command. With ``verbose``, each cell prints its journal."""
+    with TemporaryDirectory(prefix="pairvol-interrupt-") as directory:
+        work = [(invocation, selection, directory, verbose) for invocation in selection.list_invocations()]
+        # The workers have no threads, so they can fork. They ignore Ctrl-C, and the parent terminates them.
+        context = multiprocessing.get_context("spawn")
+        with context.Pool(min(jobs, len(work)), signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
+            yield from pool.imap(_sweep_command, work)

@@ -1,0 +1,266 @@
+"""Two complete arrays, management included, on the simulator's loop, network and witness.
+
+The state directories are real, and come from ``pairvol init`` and ``join``. The link has TLS, hosts use CHAP, and the
+operator runs ``pairvol`` on the admin socket. :meth:`World.installed` replaces the threads and the syncs.
+"""
+
+import asyncio
+import io
+import os
+import sqlite3
+import struct
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import patch
+
+import target.array.array
+import target.array.reload
+from storage_model.errors import PairvolError
+from target.array.health import HealthMonitor
+from target.assembly.config_source import ConfigSource
+from target.assembly.running_array import running_array
+from target.cli.arguments import parse_arguments
+from target.iscsi.portal import AdminConnection, IscsiPortal
+from target.management.join_service import JoinService
+from target.replication.link import transport as link_transport
+from target.runtime.eager import EagerFuture
+from target.runtime.worker_threads import WorkerThreads
+from target.volumes import file_volume, store_access, volume_identity
+from target.volumes.file_system import RWF_DSYNC
+from tests.simulation.arrays import substituted
+from tests.simulation.event_loop import PROCESS, Process
+from tests.simulation.management.state_disk import Image, StateDisk, read_image
+from tests.simulation.run import surroundings
+from tests.simulation.sites import Environment
+from tests.simulation.witness import SimulatedEtcd
+
+ADDRESSES = {"berlin": "127.0.0.1", "paris": "127.0.0.2"}
+"""The address of each site, which is also the name of its simulated machine."""
+_ADMIN_PORT = 1
+_THREAD_SECONDS = 0.001
+_UNREACHABLE = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """The state directories of both stopped sites and the witness's keys, as of the Unix time ``taken_at``."""
+
+    images: dict[str, Image]
+    witness: dict[str, str]
+    taken_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """The exit status and the output of ``pairvol``."""
+
+    status: int
+    output: str
+    error: str
+
+
+class _RootConnection(AdminConnection):
+    """A simulated connection on the admin socket, whose peer is root."""
+
+    def _identify(self, transport: asyncio.BaseTransport) -> Any:
+        socket = SimpleNamespace(getsockopt=lambda *option: struct.pack("3i", 1, 0, 0))
+        return super()._identify(cast(asyncio.BaseTransport, SimpleNamespace(get_extra_info=lambda name: socket)))
+
+
+class Site:
+    """The machine of one site, and its array."""
+
+    def __init__(self, world: "World", name: str, root: Path, image: Image) -> None:
+        self.name = name
+        self.machine = world.network.machine(ADDRESSES[name])
+        self.disk = StateDisk(root / name, image)
+        self.databases: dict[sqlite3.Connection, int] = {}
+        """The open databases of the running array, with the number of their changes that were reported as steps."""
+        self._world = world
+        self._should_stop = asyncio.Event()
+        self.process: Process
+        self._main: asyncio.Task[None]
+
+    def start(self) -> None:
+        """Boot the machine if it is off, and start the array as ``pairvol serve`` does."""
+        if not self.machine.up:
+            self._world.network.boot(self.machine)
+        self.databases = {}
+        self.process = Process(self.name, self.machine, self._world.loop)
+        self._main = self.process.start(self._serve())
+
+    async def _serve(self) -> None:
+        source = ConfigSource(state_dir=str(self.disk.root))
+        try:
+            async with running_array(source, source.build()):
+                await self._should_stop.wait()
+        except Exception as error:
+            self._world.journal.violated(f"the array of {self.name} has ended: {error!r}")
+
+    async def stop(self) -> None:
+        self._should_stop.set()
+        await self._main
+
+    def freeze(self, *, loses_power: bool) -> Callable[[], None]:
+        """Stop the array in the middle of its present callback. Return the function that completes its crash."""
+        image = self.disk.read_durable_image() if loses_power else read_image(self.disk.root)
+        self.process.pause()
+
+        def crash() -> None:
+            self._world.network.kill(self.process, power=loses_power)
+            self.machine.up = not loses_power
+            self.disk.replace_contents(image)  # last, because the ``finally`` blocks of the array have just run
+            store_access._calls.clear()
+
+        return crash
+
+
+class World(Environment):
+    """The sites of ``backup``, in ``root``. ``on_step`` is called after each durable step of either array.
+
+    A *durable step* is an fsync(2) or a metadata transaction. The syncs of host data and bitmaps use fdatasync(2).
+    """
+
+    def __init__(self, root: Path, backup: Backup) -> None:
+        super().__init__(0)
+        self.wall_offset = backup.taken_at + 60
+        self.etcd = SimulatedEtcd(self.network, self.random, self.journal)
+        self.etcd.data = dict(backup.witness)
+        self.sites = {name: Site(self, name, root, image) for name, image in backup.images.items()}
+        self.on_step: Callable[[], None] = lambda: None
+        self._operator = self.network.machine("operator")
+
+    async def stop(self) -> Backup:
+        """Stop both arrays at once, and return their state."""
+        await asyncio.gather(*(site.stop() for site in self.sites.values()))
+        images = {name: read_image(site.disk.root) for name, site in self.sites.items()}
+        return Backup(images, self.etcd.data, time.time())
+
+    async def pairvol(self, line: str, site: str = "berlin") -> Reply:
+        """Run a command line at ``site``. Only one may run at a time."""
+
+        async def run() -> int:
+            try:
+                args = parse_arguments(["-a", str(self.sites[site].disk.root), *line.split()], "pairvol")
+                args.command.prepare(args)
+                return cast(int, await args.command.log_in_and_run(args))
+            except PairvolError as problem:
+                print(problem, file=error)
+                return _UNREACHABLE
+
+        output = io.StringIO()
+        error = io.StringIO()
+        with redirect_stdout(output), redirect_stderr(error):
+            status = await Process("operator", self._operator, self.loop).start(run())
+        self.journal.note("operator", site, f"pairvol {line}: exit status {status}", error.getvalue().strip())
+        return Reply(status, output.getvalue(), error.getvalue())
+
+    async def must(self, line: str, site: str = "berlin") -> str:
+        """Run a command that must succeed, and return its output."""
+        reply = await self.pairvol(line, site)
+        assert reply.status == 0, f"{site}: pairvol {line}: {reply.output}{reply.error}"
+        return reply.output
+
+    @contextmanager
+    def installed(self, *, verbose: bool) -> Iterator[None]:
+        """Make the product run in this world for the duration of the block."""
+        start_health = HealthMonitor.start
+        replacements = (
+            (HealthMonitor, "start", start_health),  # with real files, it can run
+            (JoinService, "start", _do_nothing),  # the simulated network lacks asyncio's TLS
+            (link_transport, "is_loopback", lambda host: False),  # it would tune a real socket
+            (IscsiPortal, "start_admin_socket", _listen_as_admin_socket),
+            (self.loop, "create_unix_connection", self._connect_to_admin_socket),
+            (target.array.array, "load_configured_witness", lambda config: config.witness and self._open_witness()),
+            (target.array.reload, "load_witness", lambda config, peer_host: self._open_witness()),
+            (WorkerThreads, "run", lambda threads, work: self._run_in_thread(work)),
+            (self.loop, "run_in_executor", lambda _, work, *args: self._run_in_thread(partial(work, *args))),
+            (self.loop, "_asyncgen_finalizer_hook", lambda generator: None),  # it would revive a killed array's code
+            (store_access, "threading", SimpleNamespace(Thread=self._make_thread)),
+            (volume_identity, "Thread", self._make_thread),
+            (store_access, "monotonic", self.loop.time),
+            (file_volume, "monotonic", self.loop.time),
+            (os, "fsync", self._fsync),
+            (os, "fdatasync", self._fdatasync),
+            (os, "pwritev", partial(self._pwritev, os.pwritev)),
+            (sqlite3, "connect", partial(self._open_database, sqlite3.connect)),
+        )
+        with substituted(Random(0)), surroundings(self, 0, verbose=verbose), ExitStack() as patches:
+            for owner, name, replacement in replacements:
+                patches.enter_context(patch.object(owner, name, replacement))
+            yield
+
+    @property
+    def _current_site(self) -> Site:
+        process = PROCESS.get()
+        assert process is not None
+        return self.sites[process.name]
+
+    def _open_witness(self) -> object:
+        return self.etcd.seen_by(self._current_site.machine.name)
+
+    async def _connect_to_admin_socket(self, factory: Callable[[], asyncio.BaseProtocol], path: str) -> object:
+        return await self.network.connect(factory, ADDRESSES[Path(path).resolve().parent.name], _ADMIN_PORT)
+
+    def _make_thread(self, target: Callable[..., object], args: tuple[object, ...] = (), **_: object) -> object:
+        return SimpleNamespace(start=lambda: self._run_in_thread(partial(target, *args)))
+
+    def _run_in_thread(self, work: Callable[[], object]) -> "asyncio.Future[Any]":
+        future: EagerFuture[Any] = EagerFuture(loop=self.loop)
+
+        def run() -> None:
+            try:
+                result = work()
+            except Exception as error:
+                result = error
+            self.loop.call_soon(future.complete, result)
+            self._report_transactions()
+
+        self.loop.call_later(_THREAD_SECONDS, run)
+        return future
+
+    def _open_database(self, connect: Callable[..., sqlite3.Connection], *args: Any, **named: Any) -> object:
+        database = connect(*args, **named)
+        self._current_site.databases[database] = 0
+        return database
+
+    def _report_transactions(self) -> None:
+        databases = self._current_site.databases
+        for database, reported in list(databases.items()):
+            try:
+                databases[database] = database.total_changes
+            except sqlite3.ProgrammingError:  # it has been closed
+                del databases[database]
+            if databases.get(database, reported) != reported:
+                self.on_step()
+
+    def _fsync(self, descriptor: int) -> None:
+        self._current_site.disk.sync(descriptor, is_data_only=False)
+        self.on_step()
+
+    def _fdatasync(self, descriptor: int) -> None:
+        self._current_site.disk.sync(descriptor, is_data_only=True)
+
+    def _pwritev(self, pwritev: Callable[..., int], descriptor: int, data: object, offset: int, flags: int = 0) -> int:
+        length_bytes = pwritev(descriptor, data, offset)
+        if flags & RWF_DSYNC:
+            self._fdatasync(descriptor)
+        return length_bytes
+
+
+async def _do_nothing(_: object) -> None:
+    pass
+
+
+async def _listen_as_admin_socket(portal: IscsiPortal, path: Path) -> None:
+    path.touch()
+    factory = partial(_RootConnection, portal, min(portal.groups))
+    server = await asyncio.get_running_loop().create_server(factory, ADDRESSES[path.parent.name], _ADMIN_PORT)
+    portal._servers.append(server)
