@@ -30,6 +30,8 @@ from tests.support.raw_initiator import RawInitiator
 DEPTH = 32
 SAMPLES = 60
 _BLOCKS = 8
+_EVENT_LOOP_MODULES = ("asyncio.", "target.runtime.lean_loop")
+"""Their calls are not counted, because on a busy machine more timers expire during each sample."""
 _WRITES = [
     ScsiCommandPdu(
         write=True, expected_data_transfer_length=4096, cdb=write_cdb(index * 1024, _BLOCKS), data=bytes(4096)
@@ -52,7 +54,7 @@ class ProfiledPair(sites.StretchedPair):
 
     def start_counting(self) -> None:
         def count(frame: FrameType, event: str, _: object) -> None:
-            if event == "call":
+            if event == "call" and not frame.f_globals.get("__name__", "").startswith(_EVENT_LOOP_MODULES):
                 self.calls.append(frame.f_code.co_qualname)
 
         for site in (self.a, self.b):
