@@ -1,8 +1,9 @@
 """The command ``snapshot restore``: its plan, its abort, and the wait for the pairs. [IO]"""
 
+import logging
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
@@ -33,7 +34,11 @@ from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.volumes.store_access import StoreUnresponsive
 
+log = logging.getLogger("pairvol.management")
+
 MAX_NAMED_HOSTS = 8
+MAX_OUTAGE_SECONDS = 60.0
+"""How long the peer may be away and still get its P-VOLs back. After that, hosts are assumed to have failed over."""
 
 
 class _PairsRequest(Request, frozen=True):
@@ -56,11 +61,14 @@ class _PeerEffects(Message, frozen=True):
 
 class _SwapRequest(Request, frozen=True):
     pair: str
+    epoch: int
 
 
 class _Restoration(Request, frozen=True):
     """The pairs that a restore changes only for its duration."""
 
+    subject: str
+    """The names of all of them."""
     split_epochs: dict[str, int]
     """The epoch in which it splits each pair that was not split before. A later split is the operator's."""
     borrowed: tuple[str, ...]
@@ -261,11 +269,11 @@ async def _returning_pairs(context: Context, pairs: RestoredPairs, notes: list[s
         yield
         return
     replicas = {each.replica.identity.name: each.replica for each in pairs.controls}
-    subject = " ".join(replicas)
-    earlier = context.find_intent(resume_restore, subject) or _Restoration({}, ())
+    subject = " ".join(sorted(replicas))
+    earlier = context.find_intent(resume_restore, subject) or _Restoration(subject, {}, ())
     split_epochs = {name: _predict_split(each) for name, each in replicas.items() if each.state is not PairState.PSUS}
     borrowed = tuple(name for name, each in replicas.items() if _is_passive(each) or name in earlier.borrowed)
-    restoration = _Restoration(earlier.split_epochs | split_epochs, borrowed)
+    restoration = _Restoration(subject, earlier.split_epochs | split_epochs, borrowed)
     async with context.intending(resume_restore, subject, restoration) as running:
         yield
         left = await _settle_pairs(context, pairs, restoration)
@@ -297,18 +305,23 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Re
     else:
         notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairvol health")
     if _list_borrowed(context, restoration):
-        notes.append(f"this site is the primary of {name} until it can return that role to {peer}")
+        notes.append(f"this site is now the primary; if that lasts, run pairvol pair swap {name} --to {peer}")
     return notes
 
 
 @intent("snapshot restore")
 async def resume_restore(context: Context, request: _Restoration) -> None:
-    """Undo the split and the swap of a restore that has ended or has not begun. A forced takeover cancels both.
+    """Undo the split and the swap of a restore that has ended or has not begun. A failover cancels the swap.
 
     ``target.array.snapshots.restore`` itself continues a restore that has begun to change its volumes.
     """
+    if request.borrowed and not await _wait_for_peer(context):
+        log.warning("%s: this site stays the primary after the restore, because its peer is away", request.subject)
+        request = replace(request, borrowed=())
+        async with context.intending(resume_restore, request.subject, request) as running:
+            running.is_kept = True
     controls = _find_controls(context, (*request.split_epochs, *request.borrowed))
-    if any(each.replica.record.committed.superseded for each in controls):
+    if any(each.replica.record.committed.superseded or each.replica.record.committed.empty_at for each in controls):
         return
     unsettled = []
     for control in controls:
@@ -330,6 +343,16 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
         await _return_p_vols(context, request)
 
 
+async def _wait_for_peer(context: Context) -> bool:
+    """Return False if the link stays down for ``MAX_OUTAGE_SECONDS``."""
+    wait = Wait(context)
+    while context.array.peer is not None and not context.array.peer.link.is_up:
+        if wait.idle_seconds > MAX_OUTAGE_SECONDS:
+            return False
+        await wait.pause(f"waiting for {context.array.config.peer_site_name}")
+    return True
+
+
 def _find_controls(context: Context, names: Iterable[str]) -> list[PairControl]:
     """Return those of the pairs ``names`` that still exist."""
     controls = {} if context.array.peer is None else context.array.peer.controls
@@ -345,8 +368,10 @@ def _list_borrowed(context: Context, restoration: _Restoration) -> list[PairCont
 
 async def _return_p_vols(context: Context, restoration: _Restoration) -> None:
     if borrowed := _list_borrowed(context, restoration):
+        replica = borrowed[0].replica
+        request = _SwapRequest(replica.identity.name, replica.record.committed.epoch)
         async with context.both_sites() as peer:
-            await peer.run(_take_back, _SwapRequest(borrowed[0].replica.identity.name))
+            await peer.run(_take_back, request)
 
 
 async def _change_pair(control: PairControl, request: PairRequest) -> None:
@@ -382,4 +407,5 @@ async def _take_back(context: Context, request: _SwapRequest) -> None:
     name, peer = request.pair, context.array.peer
     if peer is None or (control := peer.controls.get(name)) is None:
         raise UserError(f"pair {name} is offline", fix="see pairvol health")
-    await _change_pair(control, PairRequest(PairVerb.SWAP_RESYNC, control.serial, no_copy=True, group=True))
+    swap = PairRequest(PairVerb.SWAP_RESYNC, control.serial, request.epoch, no_copy=True, group=True)
+    await _change_pair(control, swap)

@@ -179,6 +179,7 @@ class Reconciler:
                 return True
             return is_ours and await self._remove(volume, entry.removal)
         if is_adoptable:
+            self._check_overwritable(volume, entry.creation)
             await volume.attach_pair(entry.settings, origin, should_hide=entry.creation.source != serial)
         elif volume.config is None:
             await self._create_store(volume, entry, origin)
@@ -198,6 +199,17 @@ class Reconciler:
         if control.replica.is_connected or was_removal_cancelled:
             await volume.set_pending(None)
         return volume.require().pending is not None
+
+    def _check_overwritable(self, volume: VolumeDropIn, creation: Creation) -> None:
+        """Raise UserError if a former replica that the new pair would overwrite has been put back into service."""
+        config = self._array.config
+        is_target = creation.should_overwrite and creation.source != config.serial
+        if is_target and volume.require().pending is not Pending.REPLACE:
+            raise UserError(
+                f"{config.site_name} has served its former replica since the command, so that is not overwritten",
+                fix=f"to discard its data, run pairvol volume remove {volume.name} there; to keep the volumes of both"
+                f" sites, run pairvol volume set {volume.name} --local at {config.peer_site_name}",
+            )
 
     async def _create_store(self, volume: VolumeDropIn, entry: VolumeEntry, origin: Change) -> None:
         try:
@@ -362,7 +374,9 @@ class Reconciler:
         removed = {
             name: entry
             for name, entry in version.catalog.volumes.items()
-            if entry.removal is not None and self._concludes(entry.removal) and name_volume(name) not in unfinished
+            if entry.removal is not None
+            and self._concludes(name, entry.removal)
+            and name_volume(name) not in unfinished
         }
         successors = {name: self._make_successor(name, entry.removal) for name, entry in removed.items()}
         pairs = {pair.name for pair in self._reloader.config.pairs}.union(version.catalog.volumes)
@@ -384,16 +398,16 @@ class Reconciler:
         if removed or unpaired:
             await self._catalog.change(forget, *([add_successors] if any(successors.values()) else []))
 
-    def _concludes(self, removal: Removal) -> bool:
-        """Return True if this is the one site that deletes the entry of a completed ``removal``."""
+    def _concludes(self, name: str, removal: Removal) -> bool:
+        """Return True if this is the one site that deletes the entry of a completed ``removal``, and can do so now."""
         if isinstance(removal, Reconfiguration):
-            return removal.source == self._array.config.serial
+            return removal.source == self._array.config.serial and name not in self._array.volumes.offline.volume_names
         return self._is_first_site
 
     def _make_successor(self, name: str, removal: Removal | None) -> VolumeEntry | None:
         """Return the entry that follows a reconfiguration, unless this site no longer has the data to copy.
 
-        The machine or the volume may have been replaced since the order. The peer's replica is then the only one.
+        The machine or the volume may have been replaced since the order, which leaves the data only at the peer.
         """
         volume = self._array.volumes.get(name)
         if not isinstance(removal, Reconfiguration) or volume is None or volume.config.pending is not None:
@@ -401,6 +415,7 @@ class Reconciler:
         deletion = self._array.metadata.load_pair(name).committed
         wwid = self._array.metadata.wwid_for(volume.backend.volume_id)
         if (deletion.wwid_holder, deletion.wwid) != (removal.source, wwid):
+            log.warning("volume %s: volume set cancelled: its WWID has changed since; it stays a local volume", name)
             return None
         return removal.make_entry(deletion.epoch, volume.size_bytes)
 

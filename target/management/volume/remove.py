@@ -318,7 +318,9 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
             )
         volume = replicas[0][1]
         settings = _merge_settings(context, volume.settings, request)
-        if settings.mode is Mode.LOCAL and volume.has_pair:
+        if settings.mode is Mode.LOCAL and not volume.is_paired and _find_reconfiguration(change, name):
+            await _abandon_reconfiguration(change, name)
+        elif settings.mode is Mode.LOCAL and volume.has_pair:
             await _stop_replicating(change, before, name)
         elif volume.has_pair and settings != volume.settings:
             await _replicate_again(change, before, name, settings)
@@ -363,6 +365,27 @@ def _list_schedule_losses(change: CatalogChange, name: str, old_group: str, new_
         for noun, table in (("scheduled snapshots", change.catalog.schedules), ("backups", change.catalog.backups))
         if old_group in table and old_group != new_group and (remains or old_group != name)
     ]
+
+
+def _find_reconfiguration(change: CatalogChange, name: str) -> Reconfiguration | None:
+    entry = change.catalog.volumes.get(name)
+    return entry.removal if entry is not None and isinstance(entry.removal, Reconfiguration) else None
+
+
+async def _abandon_reconfiguration(change: CatalogChange, name: str) -> None:
+    """Serve the volume as a local one, although an interrupted command has ordered a new pair for it."""
+    context = change.context
+    serial = context.array.config.serial
+    order = _find_reconfiguration(change, name)
+    assert order is not None
+    losses = [Loss(LossKind.REDUNDANCY, f"volume {name} is not replicated again, and each site keeps its own")]
+    if order.hidden_at == serial:
+        text = f"volume {name} at {context.site} has a new WWID, and lacks all writes since its pair was deleted"
+        losses.append(Loss(LossKind.DATA, text))
+    await context.present(Plan((f"make volume {name} a local volume at {context.site}",), tuple(losses)))
+    entry = replace(change.catalog.volumes[name], removal=Removal(order.kept_at, dead_hosts=order.dead_hosts))
+    await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+    await open_volume(context, name).set_pending(None)
 
 
 async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite], name: str) -> None:

@@ -120,9 +120,8 @@ async def plan_replacement(context: Context, request: _Order) -> Plan:
 async def replace_store(context: Context, request: _Order) -> ReplaceResult:
     """Change the store of the local replica, unless an earlier run has, and start the resync."""
     move, config = await _plan_move(context, request), context.reloader.config
-    for loss in set(move.plan.losses) - set(request.accepted):
-        if loss.kind is not LossKind.REDUNDANCY:  # a resync may have ended since the plan
-            raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairvol health")
+    if loss := _find_unconfirmed_loss(move, request):
+        raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairvol health")
     volume, path, control = move.volume, move.path, _find_control(context, request.pair)
     if move.is_done:
         assert control is not None and volume.file is not None
@@ -150,10 +149,20 @@ async def resume_move(context: Context, request: _Order) -> None:
         control = _find_control(context, request.pair)
         return control is not None and control.replica.is_rolled_back
 
-    if has_begun():
-        async with context.both_sites():
-            if has_begun():
-                await context.run(replace_store, request)
+    if not has_begun():
+        return
+    if loss := _find_unconfirmed_loss(await _plan_move(context, request), request):  # without a lock, because it waits
+        log.warning("pair %s: volume move cancelled, because now %s; see pairvol health", request.pair, loss.text)
+        return
+    async with context.both_sites():
+        if has_begun():
+            await context.run(replace_store, request)
+
+
+def _find_unconfirmed_loss(move: _Move, order: _Order) -> Loss | None:
+    """Return a loss that has appeared since the plan. That of redundancy does not count: a resync may have ended."""
+    new = (each for each in move.plan.losses if each not in order.accepted)
+    return next((each for each in new if each.kind is not LossKind.REDUNDANCY), None)
 
 
 @step("volume.check-source", is_read_only=True)

@@ -65,17 +65,20 @@ class Lab:
         self._root = root
         self._is_verbose = verbose
         self._backup = asyncio.run(_init_and_join(root))
-        self._backup, self._host = self._run_in_child(_add_volumes)
+        self._backup, self._host = self.run_scenario(_add_volumes)
 
     def run(self, invocation: Invocation, fault: Fault | None = None, step: int = 0) -> Outcome:
         """Run a command, and inject ``fault`` after its durable step number ``step``. Raises CellFailed."""
-        return self._run_in_child(
+        return self.run_scenario(
             lambda world: _Cell(world, self._host, fault, step).run(invocation),
             verbose=self._is_verbose and fault is not None,
         )
 
-    def _run_in_child(self, scenario: Callable[[World], Coroutine[Any, Any, T]], *, verbose: bool = False) -> T:
-        """Run ``scenario`` in a process of its own, because killed arrays leave descriptors and global state."""
+    def run_scenario(self, scenario: Callable[[World], Coroutine[Any, Any, T]], *, verbose: bool = False) -> T:
+        """Start both sites, and return the result of ``scenario``. Raises CellFailed.
+
+        It runs in a process of its own, because killed arrays leave descriptors and global state.
+        """
         reader, writer = os.pipe()
         if not (pid := os.fork()):
             sys.unraisablehook = lambda unraisable: None  # the coroutines of killed arrays never end

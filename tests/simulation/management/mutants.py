@@ -5,18 +5,21 @@ from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 from unittest.mock import patch
 
-from target.management import intents
+from target.management import intents, restore
 from target.management.catalog.reconciler import Reconciler
 from target.volumes import file_volume
 
 
 class Mutant(NamedTuple):
-    """The replacement of an attribute, and a pattern of cells of which at least one catches it."""
+    """The replacement of an attribute, and a pattern of cells of which at least one catches it.
+
+    Without ``cells``, a scenario of ``tests.simulation.management.scenarios`` catches it.
+    """
 
     owner: object
     attribute: str
     replacement: object
-    cells: str
+    cells: str = ""
 
 
 MUTANTS = {
@@ -24,6 +27,8 @@ MUTANTS = {
     "new-file-not-synced": Mutant(
         file_volume, "persist_new_file", lambda descriptor, path: None, "add-local/power-berlin/[5-7]"
     ),
+    "swap-after-failover": Mutant(restore, "MAX_OUTAGE_SECONDS", float("inf")),
+    "served-replica-overwritten": Mutant(Reconciler, "_check_overwritable", lambda *arguments: None),
     "successor-forgotten": Mutant(Reconciler, "_make_successor", lambda *arguments: None, "set-group/cut-link/9"),
 }
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from scripts.harness.managed_sites import run_module
 from target.cli.client import ClientCommand
 from target.cli.table import load_commands
 from tests.matrix.commands import READ_ONLY_COMMANDS
@@ -9,6 +10,7 @@ from tests.simulation.management.invocations import INVOCATIONS, NOT_INTERRUPTED
 from tests.simulation.management.mutants import MUTANTS
 from tests.simulation.management.sweep import CellResult, Selection, Verdict, sweep
 
+_SCENARIOS = "tests.simulation.management.scenarios"
 REGRESSIONS = (
     "add-local/power-berlin/9",
     "remove-local/kill-berlin/8",
@@ -45,6 +47,18 @@ def test_no_command_is_left_half_done_in_a_sample_of_its_cells() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", MUTANTS)
-def test_mutant_is_caught(name: str) -> None:
+async def test_stored_intent_respects_what_an_operator_does_before_the_repair() -> None:
+    assert await run_module(_SCENARIOS) == (0, "", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if not mutant.cells])
+async def test_mutant_is_caught_by_a_scenario(name: str) -> None:
+    status, output, errors = await run_module(_SCENARIOS, name)
+    assert (status, errors) == (1, "") and "AssertionError" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.cells])
+def test_mutant_is_caught_by_a_cell(name: str) -> None:
     assert list_failures(run(Selection((MUTANTS[name].cells,), mutant=name)))

@@ -23,6 +23,7 @@ from unittest.mock import patch
 import target.array.array
 import target.array.reload
 from storage_model.errors import PairvolError
+from target.array.array import Array
 from target.array.health import HealthMonitor
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
@@ -85,6 +86,7 @@ class Site:
         """The open databases of the running array, with the number of their changes that were reported as steps."""
         self._world = world
         self._should_stop = asyncio.Event()
+        self.array: Array
         self.process: Process
         self._main: asyncio.Task[None]
 
@@ -99,7 +101,8 @@ class Site:
     async def _serve(self) -> None:
         source = ConfigSource(state_dir=str(self.disk.root))
         try:
-            async with running_array(source, source.build()):
+            async with running_array(source, source.build()) as running:
+                self.array = running.array
                 await self._should_stop.wait()
         except Exception as error:
             self._world.journal.violated(f"the array of {self.name} has ended: {error!r}")
