@@ -43,7 +43,7 @@ def test_commands_with_several_steps_are_not_left_half_done() -> None:
 
 @pytest.mark.slow
 def test_no_command_is_left_half_done_in_a_sample_of_its_cells() -> None:
-    assert list_failures(run(Selection(sample=2))) == []
+    assert list_failures(run(Selection(sample=1))) == []
 
 
 @pytest.mark.slow

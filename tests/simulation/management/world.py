@@ -231,6 +231,8 @@ class World(Environment):
 
     def _open_database(self, connect: Callable[..., sqlite3.Connection], *args: Any, **named: Any) -> object:
         database = connect(*args, **named)
+        database.execute("PRAGMA synchronous = OFF")  # the model counts each transaction as durable
+        database.set_authorizer(_ignore_synchronous)
         self._current_site.databases[database] = 0
         return database
 
@@ -256,6 +258,10 @@ class World(Environment):
         if flags & RWF_DSYNC:
             self._fdatasync(descriptor)
         return length_bytes
+
+
+def _ignore_synchronous(action: int, name: str | None, *details: str | None) -> int:
+    return sqlite3.SQLITE_IGNORE if (action, name) == (sqlite3.SQLITE_PRAGMA, "synchronous") else sqlite3.SQLITE_OK
 
 
 async def _do_nothing(_: object) -> None:
