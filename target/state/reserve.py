@@ -23,7 +23,7 @@ def fill_reserve(state_dir: Path, *, should_create: bool = False) -> None:
     flags = _OPEN_FLAGS | (os.O_CREAT if should_create else 0)
     with suppress(OSError), open(os.open(state_dir / RESERVE_FILE, flags, 0o600), "wb") as file:
         for offset in range(os.fstat(file.fileno()).st_size, RESERVE_BYTES, _PORTION_BYTES):
-            os.posix_fallocate(file.fileno(), offset, _PORTION_BYTES)
+            os.posix_fallocate(file.fileno(), offset, min(_PORTION_BYTES, RESERVE_BYTES - offset))
 
 
 def write_with_reserve(state_dir: Path, write: Callable[[], None]) -> None:
