@@ -26,6 +26,9 @@ from target.runtime.socket_writing import send_now
 from tests.support.handoff_loop import Disk, call_blocking, run
 from tests.support.link_ends import ENDS, MEBIBYTE, End, certificates, two_ends
 
+_PERIODIC = (FrameType.PING, FrameType.DELAY_PROBE, FrameType.DELAY_REPLY)
+"""The frames that the link sends by itself, and so during a test on a busy machine."""
+
 
 class Writes:
     """Recorder of direct socket writes; ``calls`` holds the frame types of each system call."""
@@ -36,7 +39,8 @@ class Writes:
 
     def _watched(self, sock: TransportSocket, descriptor: int, buffers: list[Buffer]) -> list[Buffer]:
         data = b"".join(bytes(buffer) for buffer in buffers)
-        self.calls.append([frame.type for frame in FrameStream().receive_data(data)])
+        if types := [frame.type for frame in FrameStream().receive_data(data) if frame.type not in _PERIODIC]:
+            self.calls.append(types)
         return send_now(sock, descriptor, [*buffers])
 
 
