@@ -99,13 +99,15 @@ class Site:
         self._main = self.process.start(self._serve())
 
     async def _serve(self) -> None:
+        process = self.process
         source = ConfigSource(state_dir=str(self.disk.root))
         try:
             async with running_array(source, source.build()) as running:
                 self.array = running.array
                 await self._should_stop.wait()
         except Exception as error:
-            self._world.journal.violated(f"the array of {self.name} has ended: {error!r}")
+            if process.alive:  # a kill closes the coroutine, which its cleanup does not expect
+                self._world.journal.violated(f"the array of {self.name} has ended: {error!r}")
 
     async def stop(self) -> None:
         self._should_stop.set()
