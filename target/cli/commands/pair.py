@@ -38,7 +38,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES, pair_as_json
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import ARMED, PairStatus, StatusFlag
 from target.cli.client import ClientCommand, Runner, add_dry_run, add_force, print_plan
 from target.cli.command import SURPLUS_WORD, print_error
 from target.cli.connection import SiteRule, parse_seconds
@@ -98,6 +98,7 @@ _IS_REACHED: dict[str, Callable[[PairStatus], bool]] = {
     "copying": lambda status: status.state is PairState.COPY,
     "split": lambda status: status.replication_state is PairState.PSUS,
     "suspended": lambda status: status.state is PairState.PSUE,
+    ARMED: lambda status: status.is_armed,
 }
 
 Operation = Callable[[IscsiSession, list[PairUnit], argparse.Namespace, Reporter], Awaitable[int]]
@@ -351,6 +352,10 @@ def _add_wait_arguments(parser: argparse.ArgumentParser) -> None:
 async def _wait(session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter) -> int:
     clock = asyncio.get_running_loop().time
     deadline = clock() + args.timeout
+    if args.state == ARMED:
+        units = [unit for unit in units if unit.status.is_won_by_claim]
+        if not units:
+            raise UserError(f"{args.name} has no active/passive quorum disk to be armed", fix="wait for in-sync")
 
     def list_pending(units: list[PairUnit]) -> list[PairUnit]:
         pending = [unit for unit in units if not _IS_REACHED[args.state](unit.status)]

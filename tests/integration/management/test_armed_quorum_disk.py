@@ -67,6 +67,13 @@ async def test_command_leaves_the_disk_armed(tmp_path: Path, lines: tuple[str, .
         await run(sites.paris, "volume remove quorum --force")
 
 
+async def test_wait_for_armed_selects_the_quorum_disk_of_a_group(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await add_group(sites.berlin)
+        await run(sites.berlin, "pair wait cluster armed -t 20")
+        assert "data has no active/passive quorum disk" in await refuse(sites.berlin, "pair wait data armed --single")
+
+
 async def test_commands_treat_an_armed_disk_as_mirrored_until_it_is_split(tmp_path: Path) -> None:
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         await add_group(sites.berlin)

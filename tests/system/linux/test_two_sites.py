@@ -25,7 +25,7 @@ async def race(pair: PairInNetwork, hosts: list[Step]) -> None:
     # The owner's RELEASE re-arms the pair, in COPY as well as in PAIR.
     await hosts[winner].tell("release")
     assert await hosts[winner].announces("answer") == "GOOD"
-    await pair.both_wait("split")
+    await pair.both_wait("armed")
 
 
 async def arm(pair: PairInNetwork) -> None:
