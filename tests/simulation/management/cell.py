@@ -91,7 +91,9 @@ class Lab:
         with open(reader, "rb") as pipe:
             data = pipe.read()
         os.waitpid(pid, 0)
-        result: T | CellFailed = pickle.loads(data) if data else CellFailed("the process has died")  # noqa: S301 - ours
+        if not data:
+            raise CellFailed("the process has died")
+        result: T | CellFailed = pickle.loads(data)  # noqa: S301 - the child that was forked above wrote the data
         if isinstance(result, CellFailed):
             raise result
         return result
