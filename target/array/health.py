@@ -53,8 +53,8 @@ from target.array.snapshots.exports import SnapshotExports
 from target.array.volumes import ServedVolumes
 from target.configuration.volumes import RESTORING, VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
+from target.network.certificates import list_expiry_dates
 from target.replication.data_path.status_report import build_pair_status, get_host_service
-from target.replication.link.tls import list_expiry_dates
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role

@@ -19,17 +19,17 @@ from target.array.reload import Reloader
 from target.assembly.config_source import ConfigSource
 from target.configuration.config import ArrayConfig
 from target.configuration.monitoring import WebConfig
-from target.management.context import Context
-from target.management.monitoring import fetch_peer_report
-from target.management.service import ManagementService
+from target.management.commands.monitoring import fetch_peer_report
+from target.management.execution.context import Context
+from target.management.services.command_service import ManagementService
 from target.runtime.background_tasks import RunningTasks
 
 DEFERRED_MODULES = (
     "target.ceph.gateway_unit",
     "target.ceph.rbd_snapshots",
-    "target.management.catalog.reconciler",
-    "target.management.join_service",
-    "target.management.table",
+    "target.management.reconcile.reconciler",
+    "target.management.services.join_service",
+    "target.management.commands.table",
     "target.array.served_pair",
     "target.array.snapshots.pairs",
     "target.array.peer",
@@ -114,7 +114,7 @@ async def _serve_joins(management: ManagementService, config: ArrayConfig) -> As
     if config.state_dir is None:
         yield
         return
-    from target.management.join_service import JoinService  # see import_deferred_modules
+    from target.management.services.join_service import JoinService  # see import_deferred_modules
 
     joins = JoinService(management.new_context)
     try:
@@ -130,7 +130,7 @@ async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIter
     if config is None:
         yield
         return
-    from target.management.web.server import WebServer  # imported lazily: aiohttp is slow to import
+    from target.management.services.web.server import WebServer  # imported lazily: aiohttp is slow to import
 
     server = WebServer(context.array, config.peer_url, partial(fetch_peer_report, context))
     try:

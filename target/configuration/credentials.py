@@ -26,7 +26,9 @@ from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
-from target.replication.link.tls import ARRAY_URI_PREFIX, LinkTls, names_array, read_certificates
+from target.network.certificates import parse_certificates
+from target.network.tls import read_pem
+from target.replication.link.tls import ARRAY_URI_PREFIX, LinkTls, names_array
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.unit.lun_mask import LunMask, Role
@@ -141,8 +143,10 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
     from target.replication.witness.member import Credentials
 
     certificates = {
-        "witness client certificate": read_certificates(config.certificate_file)[:1] if config.certificate_file else (),
-        "witness CA certificate": read_certificates(config.ca_file) if config.ca_file else (),
+        "witness client certificate": parse_certificates(read_pem(config.certificate_file))[:1]
+        if config.certificate_file
+        else (),
+        "witness CA certificate": parse_certificates(read_pem(config.ca_file)) if config.ca_file else (),
     }
     return Etcd(config.endpoints, Credentials(tls, config.user, password, certificates))
 

@@ -42,7 +42,7 @@ MUTANTS = [
     ),
     Mutant(
         "restore-keeps-the-wwid",
-        "target/management/restore.py",
+        "target/management/commands/restore.py",
         "check_hosts, keeps_wwids=request.keep_wwid",
         "check_hosts, keeps_wwids=True",
         "snapshot-restore-newest/host-disconnected/stretched/berlin",
@@ -63,7 +63,7 @@ MUTANTS = [
     ),
     Mutant(
         "command-waits-for-a-hung-disk",
-        "target/management/snapshots.py",
+        "target/management/commands/snapshots.py",
         "await volume.check_responds()",
         "pass",
         "snapshot-delete-oldest/store-hung/stretched/berlin",
@@ -77,7 +77,7 @@ MUTANTS = [
     ),
     Mutant(
         "option-is-ignored",
-        "target/management/volume/remove.py",
+        "target/management/commands/volume/remove.py",
         "request.name if request.group is None else request.group",
         "request.name",
         "volume-regroup/healthy/stretched/berlin",

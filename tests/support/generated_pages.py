@@ -33,8 +33,8 @@ from target.cli.command import Command
 from target.cli.table import load_commands
 from target.configuration.config import list_sections
 from target.configuration.schema import Key, Table, list_keys, write_value
-from target.management.web.metrics import render_metrics
-from target.management.web.status import build_status
+from target.management.services.web.metrics import render_metrics
+from target.management.services.web.status import build_status
 from target.testing import ArrayPair
 from tests.support.pages import ROOT, pages
 

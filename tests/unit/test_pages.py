@@ -116,7 +116,7 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
 
 
 def test_alerts_use_only_documented_metrics_and_existing_states() -> None:
-    rules = (ROOT / "target/management/web/alerts.yml").read_text()
+    rules = (ROOT / "target/management/services/web/alerts.yml").read_text()
     text = (ROOT / "target/docs/metrics.md").read_text()
     assert set(re.findall(r"pairvol_\w+", rules)) <= set(_CODE.findall(text))
     assert set(re.findall(r'state="(.*?)"', rules)) <= {state.label for state in PairState} <= set(_CODE.findall(text))

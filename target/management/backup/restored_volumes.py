@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.configuration.volumes import RESTORING, Pending
-from target.management.catalog.volume_drop_in import VolumeDropIn
+from target.management.reconcile.site_volume import VolumeDropIn
 
 log = logging.getLogger("pairvol.backup")
 

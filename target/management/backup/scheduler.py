@@ -35,8 +35,8 @@ from target.configuration.config import ArrayConfig
 from target.management.backup.restored_volumes import settle_volumes
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
-from target.management.catalog.shared import SharedCatalog
-from target.management.catalog.volume_drop_in import VolumeDropIn
+from target.management.reconcile.shared_catalog import SharedCatalog
+from target.management.reconcile.site_volume import VolumeDropIn
 from target.management.setup.vault_settings import load_settings
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.runtime.background_tasks import RunningTasks

@@ -22,7 +22,7 @@ from target.backup.vault import Vault, describe_point
 from target.configuration.lun_history import first_free
 from target.configuration.volumes import MAX_VOLUMES, Pending, check_name
 from target.management.backup.transport import VaultServer
-from target.management.catalog.volume_drop_in import VolumeDropIn
+from target.management.reconcile.site_volume import VolumeDropIn
 from target.management.setup.exchange import server_context
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
 from target.snapshots.side_file import bitmap_bytes

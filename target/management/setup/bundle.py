@@ -11,8 +11,8 @@ from storage_model.management.catalog_version import CatalogVersion
 from storage_model.management.witness import WitnessSettings
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.schema import Document
-from target.management.catalog.host_drop_in import HOSTS_DROP_IN, render_hosts
-from target.management.catalog.shared import CATALOG_FILE
+from target.management.reconcile.host_drop_in import HOSTS_DROP_IN, render_hosts
+from target.management.reconcile.shared_catalog import CATALOG_FILE
 from target.management.setup.site_directory import CERTIFICATE, PRIVATE_KEY, WEB_PASSWORD, read_file
 from target.state.drop_in_store import SECRETS_DIRECTORY
 

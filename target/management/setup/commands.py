@@ -17,7 +17,7 @@ from storage_model.process.locations import is_witness_dir
 from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
 from target.configuration.schema import Document
-from target.management.catalog.volume_drop_in import probe_file_data
+from target.management.reconcile.site_volume import probe_file_data
 from target.management.setup.bundle import Bundle
 from target.management.setup.exchange import IssuerUnavailable, record_joined, redeem
 from target.management.setup.options import LINK_PORT, VAULT_PORT

@@ -2,7 +2,7 @@
 
 The client starts with a plain-text preamble, which distinguishes it from a replication link. It sends its request only
 if the server's certificate has the fingerprint in the token. The token's secret authenticates the client. An
-empty request needs no token, and gets the array's greeting (``target.management.greeting``).
+empty request needs no token, and gets the array's greeting (``target.management.setup.greeting``).
 """
 
 import asyncio
@@ -32,7 +32,7 @@ from target.management.setup.site_directory import (
     link_document,
     peer_serial_of,
 )
-from target.replication.link.tls import SiteCertificate
+from target.network.key_pair import KeyPair
 from target.runtime.background_tasks import RunningTasks
 from target.volumes.block_device import is_block_device
 
@@ -272,7 +272,7 @@ class JoinReply(Message, frozen=True):
     certificate: str
 
 
-async def redeem(token: JoinToken, site: str, own: SiteCertificate, record: SetupRecord) -> tuple[Bundle, bytes]:
+async def redeem(token: JoinToken, site: str, own: KeyPair, record: SetupRecord) -> tuple[Bundle, bytes]:
     """Join the issuer of ``token``, and return this site's configuration and the issuer's certificate. Can be repeated.
 
     Store that certificate last. Until then the site trusts only itself, so it cannot connect with half of its volumes.

@@ -23,7 +23,8 @@ from storage_model.process.locations import LOCK_FILE
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.portals import DEFAULT_GROUP_TAG
 from target.configuration.schema import Document
-from target.replication.link.tls import SiteCertificate, generate_certificate, names_array
+from target.network.key_pair import KeyPair
+from target.replication.link.tls import generate_certificate, names_array
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
 from target.state.metadata_store import check_state_format
 
@@ -110,20 +111,20 @@ class SiteDirectory(DropInStore):
     def save_record(self, record: SetupRecord) -> None:
         self.write_secret(_RECORD, encode_json(record))
 
-    def load_certificate(self, serial: str) -> SiteCertificate | None:
+    def load_certificate(self, serial: str) -> KeyPair | None:
         """Return the key and certificate that the setup has generated for the array ``serial``, if any."""
         certificate, key = self.read_secret(CERTIFICATE), self.read_secret(PRIVATE_KEY)
         if not (certificate and key) or not is_certificate_for(certificate.decode(errors="replace"), serial):
             return None
-        return SiteCertificate(certificate.decode(), key.decode())
+        return KeyPair(certificate.decode(), key.decode())
 
-    def load_link_certificate(self, link: Document | None) -> SiteCertificate:
+    def load_link_certificate(self, link: Document | None) -> KeyPair:
         """Return the key and certificate that ``[remote_copy]`` names, or those of the setup if ``link`` is None."""
         files = link or link_document("", "", "", "")["remote_copy"]
         paths = (self.state_dir / files[key] for key in ("certificate_file", "private_key_file"))
-        return SiteCertificate(*(read_file(path).decode(errors="replace") for path in paths))
+        return KeyPair(*(read_file(path).decode(errors="replace") for path in paths))
 
-    def create_certificate(self, serial: str) -> SiteCertificate:
+    def create_certificate(self, serial: str) -> KeyPair:
         """Generate and store a key and a certificate. The certificate is written last, and marks the pair as valid."""
         made = generate_certificate(serial)
         self.write_secret(CERTIFICATE, None)

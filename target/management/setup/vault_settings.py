@@ -9,7 +9,7 @@ from storage_model.formats import Stored, Uint16
 from storage_model.options.address import Address
 from storage_model.options.token import SERVICE_SECRET_BYTES, VaultToken, certificate_fingerprint
 from target.management.setup.options import DEFAULT_RETENTION, VAULT_PORT
-from target.replication.link.tls import generate_service_certificate
+from target.network.certificates import generate_service_certificate
 from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
 
 CERTIFICATE_FILE = "vault.pem"

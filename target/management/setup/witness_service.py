@@ -24,7 +24,7 @@ from storage_model.process.service import sd_notify
 from storage_model.process.tcp import log_accept_failures
 from target.management.setup.options import WITNESS_PORT
 from target.management.setup.site_directory import SiteDirectory, check_is_local
-from target.replication.link.tls import generate_service_certificate
+from target.network.certificates import generate_service_certificate
 from target.replication.witness.server import ServerCredentials, WitnessServer
 from target.runtime.signals import handle_signals
 from target.state.drop_in_store import DROP_IN_DIRECTORY, SECRETS_DIRECTORY

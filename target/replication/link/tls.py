@@ -9,23 +9,16 @@ certificate from that file revokes it.
 """
 
 import asyncio
-import base64
-import datetime
-import re
-import secrets
 import socket
 import ssl
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import lru_cache
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
 
-from storage_model.options.address import peer_address
 from storage_model.volume import Buffer
-
-if TYPE_CHECKING:
-    from cryptography.x509 import GeneralName
+from target.network.certificates import generate_self_signed, parse_certificates
+from target.network.key_pair import KeyPair
+from target.network.tls import create_context, read_key_pair, read_pem
 
 ARRAY_URI_PREFIX = "urn:pairvol:array:"
 _MAX_JOINED_BYTES = 32 << 10
@@ -34,12 +27,6 @@ _URI_TAG = 0x86
 """The DER tag of a URI in a subjectAltName (RFC 5280 §4.2.1.6)."""
 _HANDSHAKE_RECORD = b"\x16"
 """The first byte that a TLS client sends (RFC 8446 §5.1)."""
-
-LIFETIME = datetime.timedelta(days=3650)
-_NOT_BEFORE = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
-"""Far in the past, so that a peer whose clock is behind accepts a new certificate."""
-_RELEASE_DATE = datetime.datetime(2026, 11, 1, tzinfo=datetime.UTC)
-"""A clock that shows an earlier date is wrong. A lifetime counted from that date could have ended already."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,21 +39,17 @@ class LinkTls:
     trusted: tuple[bytes, ...]
 
     @classmethod
+    def from_pem(cls, own: KeyPair, trusted: str) -> "LinkTls":
+        """Load an array's credentials, and the certificates that it accepts. Raises ssl.SSLError or ValueError."""
+        client_context = create_context(is_server=False, own=own, trusted=trusted)
+        server_context = create_context(is_server=True, own=own, trusted=trusted)
+        certificate, *_ = parse_certificates(own.certificate)
+        return cls(client_context, server_context, certificate, parse_certificates(trusted))
+
+    @classmethod
     def from_files(cls, certificate_file: str, private_key_file: str, ca_file: str) -> "LinkTls":
-        """Load the certificate, private key and CA from PEM files. Raises ssl.SSLError, ValueError or OSError."""
-        contexts = []
-        for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
-            context = ssl.SSLContext(protocol)
-            context.minimum_version = ssl.TLSVersion.TLSv1_3
-            context.check_hostname = False  # the serial number is checked instead
-            context.verify_mode = ssl.CERT_REQUIRED
-            context.verify_flags |= ssl.VERIFY_X509_STRICT
-            context.load_cert_chain(certificate_file, private_key_file)
-            context.load_verify_locations(ca_file)
-            contexts.append(context)
-        contexts[1].num_tickets = 0  # no session resumption: every connection is fully authenticated
-        own, *_ = read_certificates(certificate_file)
-        return cls(contexts[0], contexts[1], own, read_certificates(ca_file))
+        """Like :meth:`from_pem`, with PEM files. Also raises OSError."""
+        return cls.from_pem(read_key_pair(certificate_file, private_key_file), read_pem(ca_file))
 
 
 class TlsStream:
@@ -139,12 +122,6 @@ def names_array(certificate: bytes, serial: str) -> bool:
     return bytes((_URI_TAG, len(uri))) + uri in certificate
 
 
-def read_certificates(file: str) -> tuple[bytes, ...]:
-    """Return the certificates of a PEM file in DER format. Raises OSError or ValueError."""
-    found = re.findall(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END CERTIFICATE-----", Path(file).read_bytes())
-    return tuple(map(base64.b64decode, found))
-
-
 async def detach_unless_tls(transport: asyncio.Transport) -> socket.socket | None:
     """Wait for the client's first byte without consuming it. Return a duplicate of the socket if it is not TLS.
 
@@ -161,77 +138,8 @@ async def detach_unless_tls(transport: asyncio.Transport) -> socket.socket | Non
         return None if duplicate.recv(1, socket.MSG_PEEK) in (b"", _HANDSHAKE_RECORD) else duplicate.dup()
 
 
-@dataclass(frozen=True, slots=True)
-class SiteCertificate:
-    """A certificate and its private key, both in PEM format."""
-
-    certificate: str
-    private_key: str = field(repr=False)
-
-
-def generate_certificate(serial: str) -> SiteCertificate:
+def generate_certificate(serial: str) -> KeyPair:
     """Generate a P-256 key, and a self-signed certificate that identifies the array with this serial number."""
     from cryptography import x509  # imported lazily: the import is slow
 
-    return _generate_self_signed("link", x509.UniformResourceIdentifier(ARRAY_URI_PREFIX + serial))
-
-
-def generate_service_certificate(purpose: str, host: str) -> SiteCertificate:
-    """Generate a P-256 key, and a self-signed certificate for a witness or a vault at this IP address or host name."""
-    from cryptography import x509
-
-    address = peer_address(host)
-    return _generate_self_signed(purpose, x509.DNSName(host) if address is None else x509.IPAddress(address))
-
-
-def _generate_self_signed(purpose: str, subject: "GeneralName") -> SiteCertificate:
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    # OpenSSL finds trusted certificates by subject, and the old and the new one are both trusted during a rotation.
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"pairvol {purpose} {secrets.token_hex(8)}")])
-    certificate = (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(_NOT_BEFORE)
-        .not_valid_after(max(datetime.datetime.now(datetime.UTC), _RELEASE_DATE) + LIFETIME)
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False)
-        .add_extension(x509.SubjectAlternativeName([subject]), critical=False)
-        .sign(key, hashes.SHA256())
-    )
-    return SiteCertificate(
-        certificate.public_bytes(Encoding.PEM).decode(),
-        key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode(),
-    )
-
-
-def is_self_signed(certificate: bytes) -> bool:
-    """Return True if the DER ``certificate`` is its own issuer."""
-    from cryptography import x509
-
-    parsed = x509.load_der_x509_certificate(certificate)
-    return parsed.issuer == parsed.subject
-
-
-def list_expiry_dates(certificates: Mapping[str, Sequence[bytes]]) -> list[tuple[str, datetime.datetime]]:
-    """Return the expiry date (UTC) for each label. Of several DER certificates, the one that expires last counts."""
-    dates = {label: list(filter(None, map(_read_expiry, each))) for label, each in certificates.items()}
-    return [(label, max(each)) for label, each in dates.items() if each]
-
-
-@lru_cache(maxsize=512)
-def _read_expiry(certificate: bytes) -> datetime.datetime | None:
-    from cryptography import x509
-
-    try:
-        return x509.load_der_x509_certificate(certificate).not_valid_after_utc
-    except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some encodings that this parser rejects
-        return None
+    return generate_self_signed("link", x509.UniformResourceIdentifier(ARRAY_URI_PREFIX + serial))

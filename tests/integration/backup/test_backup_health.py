@@ -12,7 +12,7 @@ from storage_model.errors import UserError
 from storage_model.health.report import Health, Kind
 from target.harness.processes import running
 from target.harness.waiting import wait_until
-from target.management.context import FIRST_CONNECTION_SECONDS
+from target.management.execution.context import FIRST_CONNECTION_SECONDS
 from tests.support.backups import (
     RARELY,
     SECONDS,

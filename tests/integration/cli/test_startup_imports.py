@@ -11,13 +11,14 @@ from target.harness.processes import ROOT
 
 NOT_FOR_SCRATCH_ARRAYS = """
     aiomqtt cryptography crc32c importlib.metadata target.ceph target.cli.check target.replication.failover
-    target.replication.link.transport target.management.table target.replication.control.control
+    target.replication.link.transport target.management.commands.table target.replication.control.control
     target.array.peer target.replication.replica.replica target.management.setup
 """.split()
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
     for name in """
-        array.fault_control.http_control cli.check events.mqtt iscsi.tracing management.web.server
+        array.fault_control.http_control cli.check events.mqtt iscsi.tracing
+        management.services.web.server
         replication.witness.etcd replication.witness.member
     """.split()
 }

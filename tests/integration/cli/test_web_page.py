@@ -24,7 +24,7 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.harness.arrays import Array
 from target.harness.processes import free_port, running
 from target.harness.waiting import wait_until
-from target.management.web.load_history import SAMPLE_SECONDS
+from target.management.services.web.load_history import SAMPLE_SECONDS
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage

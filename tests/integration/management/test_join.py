@@ -16,7 +16,7 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.options.token import JoinToken
 from target.harness.waiting import wait_until
-from target.management.context import FIRST_CONNECTION_SECONDS
+from target.management.execution.context import FIRST_CONNECTION_SECONDS
 from target.management.setup import commands, exchange
 from target.management.setup.exchange import MAX_CLIENTS, PREAMBLE, send_request
 from target.management.setup.site_directory import SiteDirectory

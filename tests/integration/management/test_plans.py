@@ -18,9 +18,9 @@ from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.volumes import VOLUME_LOCATE
 from storage_model.protocol.management import JsonObject
 from target.cli.table import load_commands
-from target.management.context import CommandHandler, Context, handles, step
-from target.management.service import ManagementService
-from target.management.table import COMMANDS
+from target.management.commands.table import COMMANDS
+from target.management.execution.context import CommandHandler, Context, handles, step
+from target.management.services.command_service import ManagementService
 
 CHANGING = sorted(name for name, command in COMMANDS.items() if not command.is_read_only)
 LOSSY = Plan(("erase db",), (Loss(LossKind.DATA, "the data of db is erased"),))

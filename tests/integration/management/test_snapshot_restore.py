@@ -30,9 +30,9 @@ from target.array.snapshots.restore import Restore
 from target.embedded.site import Site
 from target.embedded.sites import ArrayPair, StretchedPair
 from target.harness.waiting import wait_until
-from target.management.restore import _find_peer_effects
-from target.management.snapshots import list_abort_losses
-from target.management.volume.replace import check_source
+from target.management.commands.restore import _find_peer_effects
+from target.management.commands.snapshots import list_abort_losses
+from target.management.commands.volume.move import check_source
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory

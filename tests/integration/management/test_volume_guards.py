@@ -21,10 +21,10 @@ from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, assign_default_files, parse_document
 from target.configuration.drop_ins import merge_drop_ins
 from target.configuration.schema import Document
-from target.management import context, space
-from target.management.service import ManagementService
-from target.management.table import COMMANDS
-from target.management.volume.facts import open_volume
+from target.management.commands.table import COMMANDS
+from target.management.commands.volume.facts import open_volume
+from target.management.execution import context, space
+from target.management.services.command_service import ManagementService
 from target.snapshots.file_store import SideFileDirectory
 from target.state.drop_in_store import DropInStore
 from target.volumes.file_volume import FileVolume

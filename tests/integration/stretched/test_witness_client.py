@@ -17,7 +17,8 @@ from storage_model.options.secret import Secret
 from target.faults.proxy import CutMode, LinkProxy
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
-from target.replication.link.tls import read_certificates
+from target.network.certificates import parse_certificates
+from target.network.tls import read_pem
 from target.replication.witness import cluster, member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials, EtcdMember
@@ -210,7 +211,7 @@ async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_inva
     creates = (store.create_guarded(f"pairvol/r{number}", "a", "pairvol/mark", "1") for number in range(256))
     assert set(await asyncio.gather(*creates)) == {GuardedResult("1", "a")}
     assert sent == ["auth/authenticate", "kv/txn", "kv/txn"]
-    assert [*store.certificates.values()] == [[*read_certificates(str(files.certificate))]]
+    assert [*store.certificates.values()] == [[*parse_certificates(read_pem(str(files.certificate)))]]
 
     path.delay = 0.0
 

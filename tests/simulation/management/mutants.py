@@ -5,8 +5,9 @@ from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 from unittest.mock import patch
 
-from target.management import intents, restore
-from target.management.catalog.reconciler import Reconciler
+from target.management.commands import restore
+from target.management.reconcile import intents
+from target.management.reconcile.reconciler import Reconciler
 from target.volumes import file_volume
 
 

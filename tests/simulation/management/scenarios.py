@@ -11,7 +11,7 @@ from contextvars import Context
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from target.management.restore import MAX_OUTAGE_SECONDS
+from target.management.commands.restore import MAX_OUTAGE_SECONDS
 from tests.simulation.management.cell import SETTLE_SECONDS, CellFailed, Lab
 from tests.simulation.management.mutants import apply_mutant
 from tests.simulation.management.world import World

@@ -29,7 +29,7 @@ from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.cli.arguments import parse_arguments
 from target.iscsi.portal import AdminConnection, IscsiPortal
-from target.management.join_service import JoinService
+from target.management.services.join_service import JoinService
 from target.replication.link import transport as link_transport
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads

@@ -30,7 +30,7 @@ from target.harness.processes import free_port
 from target.management.backup import transport
 from target.management.backup.transport import PROTOCOL_VERSION, VaultClient, VaultServer
 from target.management.setup.exchange import client_context, server_context
-from target.replication.link.tls import generate_service_certificate
+from target.network.certificates import generate_service_certificate
 from tests.support.vault_bench import VaultBench
 
 _SECRET, _MAX_CLIENTS = b"secret", 40

@@ -3,7 +3,7 @@
 import gc
 import tracemalloc
 
-from target.management.web.load_history import MAX_SAMPLES, LoadHistory
+from target.management.services.web.load_history import MAX_SAMPLES, LoadHistory
 from target.replication.link.traffic import LinkTraffic
 from target.scsi.unit.io_statistics import IoStatistics
 

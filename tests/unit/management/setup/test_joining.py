@@ -9,7 +9,7 @@ from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from target.management.setup import exchange
 from target.management.setup.site_directory import SetupRecord
-from target.replication.link.tls import SiteCertificate
+from target.network.key_pair import KeyPair
 
 
 @pytest.mark.parametrize(
@@ -32,4 +32,4 @@ async def test_issuer_cannot_name_files_or_change_settings_of_the_joining_site(
     monkeypatch.setattr(exchange, "send_request", AsyncMock(return_value=reply))
     token = JoinToken("berlin", Address("192.0.2.1", 3262), bytes(16), "30097", 0, False, bytes(12))
     with pytest.raises(UserError, match="which only this site may set"):
-        await exchange.redeem(token, "paris", SiteCertificate("", ""), SetupRecord("192.0.2.2:3262"))
+        await exchange.redeem(token, "paris", KeyPair("", ""), SetupRecord("192.0.2.2:3262"))

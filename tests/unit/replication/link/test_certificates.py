@@ -7,11 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from target.network.key_pair import KeyPair
 from target.replication.link import tls
-from target.replication.link.tls import LinkTls, SiteCertificate, TlsStream, generate_certificate
+from target.replication.link.tls import LinkTls, TlsStream, generate_certificate
 
 
-def load(folder: Path, own: SiteCertificate, *trusted: SiteCertificate) -> LinkTls:
+def load(folder: Path, own: KeyPair, *trusted: KeyPair) -> LinkTls:
     texts = {"own.pem": own.certificate, "own.key": own.private_key}
     texts["peer.pem"] = "".join(each.certificate for each in trusted)
     for name, text in texts.items():

@@ -1,0 +1,144 @@
+"""A command's change of the catalog: lock the sites, merge, commit, and wait for the reconcilers. [IO]"""
+
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+
+from storage_model.errors import UserError
+from storage_model.health.facts import name_volume
+from storage_model.management.catalog import Catalog, Host, Reconfiguration, VolumeEntry
+from target.management.execution.context import Context, PeerSession, PeerUnavailable, Site, Wait
+from target.management.reconcile.host_drop_in import HOSTS_DROP_IN
+from target.management.reconcile.revocations import publish_outline
+from target.management.reconcile.shared_catalog import CATALOG_FILE, HOSTS, Progress
+from target.replication.link.interface import LinkDown
+from target.replication.witness.registers import StoreUnreachable
+from target.state.drop_in_store import SECRETS_DIRECTORY
+
+APPLY_SECONDS = 60.0
+"""The time for which a command waits for the reconcilers, and holds its locks meanwhile."""
+
+
+class Unfinished(UserError):
+    """A change is committed, and the reconcilers will complete it, but the command has stopped waiting for them."""
+
+
+@dataclass(frozen=True, slots=True)
+class CatalogChange:
+    """The sites that a command has locked. ``peer`` is None if the array has no peer, or changes the catalog alone."""
+
+    context: Context
+    peer: PeerSession | None
+
+    @property
+    def sites(self) -> tuple[Site, ...]:
+        """This site, and then the peer if it is connected."""
+        return (self.context,) if self.peer is None else (self.context, self.peer)
+
+    @property
+    def absent_site(self) -> str | None:
+        """The name of the peer if it is not connected. It receives the change when it connects."""
+        array = self.context.array
+        return array.config.peer_site_name if self.peer is None and array.peer is not None else None
+
+    @property
+    def catalog(self) -> Catalog:
+        return self.context.catalog.version.catalog
+
+    async def commit(self, compute: Callable[[Catalog], Catalog], *subjects: str) -> None:
+        """Change the catalog, and return when all ``sites`` have applied the ``subjects``.
+
+        The command supersedes any overridden values of the ``subjects``. Raises Unfinished, or UserError with the
+        problem of a site. The change stays committed in both cases.
+        """
+        self.context.require_plan()
+        await self.context.catalog.change(lambda catalog: compute(catalog).without_overridden(subjects))
+        await self._wait(subjects)
+
+    async def commit_hosts(self, hosts: Mapping[str, Host | None]) -> None:
+        """Run :meth:`commit` for ``Catalog.with_hosts``, and update the witness at once if the peer is absent."""
+        context = self.context
+        await self.commit(lambda catalog: catalog.with_hosts(hosts), HOSTS, *hosts)
+        if self.absent_site and context.array.config.witness is not None:
+            try:
+                await publish_outline(context.array, context.catalog)
+            except StoreUnreachable as error:
+                context.progress(f"warning: the witness cannot pass this change to {self.absent_site} yet: {error}")
+
+    async def remove_volume(self, name: str, entry: VolumeEntry) -> None:
+        """Commit an ``entry`` that has a removal. If the peer is connected, wait until it has ended."""
+        await self.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+        await self.wait_for_removal(name)
+        if isinstance(entry.removal, Reconfiguration):
+            await self._wait((name_volume(name), HOSTS))
+
+    async def wait_for_removal(self, name: str) -> None:
+        """If the peer is connected and the volume ``name`` is being removed, wait until that ends or is cancelled."""
+
+        def has_ended() -> bool:
+            return (entry := self.catalog.volumes.get(name)) is None or entry.removal is None
+
+        if self.peer is not None and not has_ended():
+            await self._wait((name_volume(name),), until=has_ended)
+
+    async def _wait(self, subjects: tuple[str, ...], until: Callable[[], bool] = lambda: True) -> None:
+        wait = Wait(self.context)
+        while (site := self._find_busy_site(subjects)) or not until():
+            text = f"waiting for {site or self.context.site} to apply the change"
+            if wait.idle_seconds > APPLY_SECONDS:
+                raise Unfinished(f"timed out {text}", fix="it completes by itself; see pairvol health")
+            await wait.pause(text)
+
+    def _find_busy_site(self, subjects: tuple[str, ...]) -> str:
+        """Return a site that has not applied ``subjects`` yet, or "". Raises the errors of :meth:`commit`."""
+        shared, busy = self.context.catalog, ""
+        progress: list[Progress | None] = [shared.progress if shared.progress.digest == shared.version.digest else None]
+        if self.peer is not None:
+            if self.peer.is_closed:
+                raise Unfinished(
+                    f"the link to {self.peer.site} was lost during the command",
+                    fix="the command completes by itself when the link is up; see pairvol health",
+                )
+            progress.append(shared.peer_progress)
+        for site, each in zip(self.sites, progress, strict=True):
+            for subject in subjects:
+                if each is not None and subject in each.problems:
+                    raise each.problems[subject].to_error().within(f"{subject} at {site.site}")
+            if each is None or any(subject in each.waiting for subject in subjects):
+                busy = site.site
+        return busy
+
+
+@asynccontextmanager
+async def changing_catalog(
+    context: Context, *, needs_peer: bool, is_alone: bool = False
+) -> AsyncIterator[CatalogChange]:
+    """Exclude other commands at both sites or, unless the command ``needs_peer``, at this one if it is alone.
+
+    In the block, a connected peer has the same catalog. With ``is_alone``, the command does not involve the peer.
+    Raises UserError or PeerUnavailable.
+    """
+    shared = context.catalog
+    async with AsyncExitStack() as locks:
+        peer: PeerSession | None = None
+        with suppress(*(() if needs_peer else (PeerUnavailable,))):
+            peer = None if is_alone else await _lock_and_merge(context, locks, is_optional=not needs_peer)
+        if peer is None:
+            await locks.aclose()
+            await locks.enter_async_context(context.this_site())
+        if not shared.version.history and HOSTS_DROP_IN in context.drop_ins.documents:
+            raise UserError(
+                "the catalog of this site is missing, so a change would remove its hosts",
+                fix=f"connect the other site, or restore {SECRETS_DIRECTORY}/{CATALOG_FILE} from a backup",
+            )
+        yield CatalogChange(context, peer)
+
+
+async def _lock_and_merge(context: Context, locks: AsyncExitStack, *, is_optional: bool) -> PeerSession:
+    session = await locks.enter_async_context(context.both_sites(is_optional=is_optional))
+    try:
+        await context.catalog.exchange()
+    except (UserError, LinkDown) as error:
+        cause = str(error) or "the link was lost"
+        raise PeerUnavailable(f"{session.site} is not connected, so nothing was changed: {cause}") from None
+    return session

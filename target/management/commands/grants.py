@@ -1,0 +1,220 @@
+"""The commands ``site list --credentials``, ``site rekey`` and ``site revoke``. [IO]
+
+The listing is derived from the state in effect, so it cannot differ from it. Each grant names the commands that rotate
+and revoke it. This module implements those that belong to no other noun.
+"""
+
+import asyncio
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.management.catalog import Account, Catalog
+from storage_model.management.command import Request
+from storage_model.management.grants import (
+    GRANT_LIST,
+    GRANT_REVOKE,
+    GRANT_ROTATE,
+    Grant,
+    GrantKind,
+    GrantListResult,
+    GrantRevokeRequest,
+    GrantRevokeResult,
+    GrantRotateRequest,
+    GrantRotateResult,
+)
+from storage_model.management.plan import Plan
+from storage_model.options.secret import SecretSource
+from target.management.commands.catalog_change import changing_catalog
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.reconcile.admin_account import ADMIN, apply_admin
+from target.management.reconcile.host_drop_in import NOBODY
+from target.management.setup.greeting import format_fingerprint
+from target.management.setup.site_directory import (
+    ADMIN_SECRET,
+    ADMIN_USER,
+    WEB_PASSWORD,
+    SiteDirectory,
+    generate_secret,
+)
+from target.network.certificates import is_self_signed, list_expiry_dates
+from target.state.drop_in_store import SECRETS_DIRECTORY
+
+
+@handles(GRANT_LIST)
+async def list_grants(context: Context, request: Request) -> GrantListResult:
+    """Return the grants of both sites. One that is equal at both has one entry."""
+    found, missing_site = {context.site: await context.run(read_grants, request)}, None
+    if context.array.peer is not None:
+        try:
+            found[context.peer.site] = await context.peer.run(read_grants, request)
+        except PeerUnavailable:
+            missing_site = context.array.config.peer_site_name
+    sites: dict[Grant, list[str]] = {}
+    for site, grants in found.items():
+        for grant in dict.fromkeys(grants):
+            sites.setdefault(grant, []).append(site)
+    ordered = sorted(sites, key=lambda grant: (list(GrantKind).index(grant.kind), grant.name))
+    return GrantListResult(tuple(replace(grant, sites=tuple(sites[grant])) for grant in ordered), missing_site)
+
+
+@step("grants.read", is_read_only=True)
+async def read_grants(context: Context, request: Request) -> list[Grant]:
+    """Return the grants of this array, without ``sites``."""
+    link, tokens = await _list_link_certificates(context), await _list_tokens(context)
+    services = *_list_witness_credentials(context), *_list_vault_tokens(context)
+    return [*tokens, *link, *_list_accounts(context), *services, *_list_exports(context)]
+
+
+async def _list_tokens(context: Context) -> list[Grant]:
+    """Return the tokens that a machine could use now."""
+    config, peer = context.array.config, context.array.peer
+    if config.state_dir is None:
+        return []
+    record = await asyncio.to_thread(SiteDirectory(Path(config.state_dir)).load_record)
+    grants = []
+    for token in record.issued:
+        is_open = token.outage is None if peer is None else not token.has_outage_ended(peer.generation.own)
+        if is_open and not token.used_by and time.time() < token.expires_at:
+            detail = "adds a second site" if token.outage is None else f"replaces {config.peer_site_name}"
+            revoke = f"pairvol site revoke {token.name}"
+            grants.append(Grant(GrantKind.TOKEN, token.name, detail, revoke=revoke, expires_at=token.expires_at))
+    return grants
+
+
+async def _list_link_certificates(context: Context) -> list[Grant]:
+    """Return this array's certificate, and those that it accepts: the peer's, or that of a CA."""
+    peer, config = context.array.peer, context.array.config
+    if peer is None or (tls := peer.link.tls) is None:
+        return []
+    is_generated = await asyncio.to_thread(is_self_signed, tls.certificate)
+    owners = dict.fromkeys(tls.trusted, config.peer_site_name if is_generated else "CA") | {
+        tls.certificate: context.site
+    }
+    rotate = "pairvol site rekey link" if is_generated else ""
+    return [
+        Grant(GrantKind.LINK, owner, format_fingerprint(certificate), rotate, expires_at=expiry.timestamp())
+        for certificate, owner in owners.items()
+        for _, expiry in list_expiry_dates({owner: [certificate]})
+    ]
+
+
+def _list_accounts(context: Context) -> Iterator[Grant]:
+    """Yield the access rules, the account for discovery and the password of the web UI."""
+    config = context.reloader.config
+    for rule in config.access:
+        detail = "no CHAP" if rule.chap is None else f"CHAP user {rule.chap.user}{', mutual' if rule.mutual else ''}"
+        if rule.admin:
+            is_generated = rule.chap is not None and _is_generated(context, rule.chap.secret, ADMIN_SECRET)
+            yield Grant(GrantKind.ADMIN, rule.initiator, detail, "pairvol site rekey admin" if is_generated else "")
+        elif config.state_dir is not None and rule.initiator in context.catalog.version.catalog.hosts:
+            rotate = f"pairvol host set {rule.initiator} --new-secret" if rule.chap else ""
+            yield Grant(GrantKind.HOST, rule.initiator, detail, rotate, f"pairvol host remove {rule.initiator}")
+        elif rule.initiator != NOBODY:
+            yield Grant(GrantKind.HOST, rule.initiator, detail)
+    if not config.access:
+        yield Grant(GrantKind.HOST, "*", "no access rules, so every initiator is admitted")
+    if config.discovery.chap is not None:
+        yield Grant(GrantKind.HOST, "discovery", f"CHAP user {config.discovery.chap.user}")
+    if config.web is not None and config.web.token is not None:
+        rotate = "pairvol site rekey web" if _is_generated(context, config.web.token, WEB_PASSWORD) else ""
+        yield Grant(GrantKind.WEB, str(config.web.address), "password", rotate)
+
+
+def _list_witness_credentials(context: Context) -> Iterator[Grant]:
+    if (witness := context.array.config.witness) is None:
+        return
+    details: list[tuple[str, float | None]] = [(f"user {witness.user}", None)] if witness.user else []
+    details += [
+        (label, date.timestamp()) for label, date in list_expiry_dates(context.array.remote.witness.certificates)
+    ]
+    rotate, revoke = "pairvol witness set TOKEN", "pairvol witness remove"
+    for detail, expires_at in details or [("no credentials", None)]:
+        yield Grant(GrantKind.WITNESS, witness.urls[0], detail, rotate, revoke, expires_at)
+
+
+def _list_vault_tokens(context: Context) -> Iterator[Grant]:
+    """Yield the token that this array accepts as a vault, and those that its backups present."""
+    if context.array.config.state_dir is None:
+        return
+    if (service := context.scheduler.vault_service) is not None:
+        address, detail = str(service.settings.token.address), "token that adds and reads recovery points"
+        yield Grant(GrantKind.VAULT, address, detail, "pairvol backup vault --rotate")
+    for name, backup in context.catalog.version.catalog.backups.items():
+        rotate, revoke = f"pairvol backup add {name} TOKEN", f"pairvol backup remove {name}"
+        yield Grant(GrantKind.BACKUP, name, f"token of vault {backup.vault}", rotate, revoke)
+
+
+def _list_exports(context: Context) -> Iterator[Grant]:
+    config = context.array.config
+    site = f" --site {config.site or config.serial}" if config.remote_copy is not None else ""
+    for record in context.array.snapshots.list_records():
+        if (export := record.export) is not None:
+            name, access = f"{record.scope} {record.name}", "writable" if export.is_writable else "read-only"
+            yield Grant(
+                GrantKind.EXPORT, name, f"{access}, to {export.host}", revoke=f"pairvol snapshot unexport {name}{site}"
+            )
+
+
+def _is_generated(context: Context, source: SecretSource, name: str) -> bool:
+    """Return True if ``source`` is the file ``name`` that ``pairvol init`` or ``join`` has written."""
+    return (
+        context.array.config.state_dir is not None
+        and source.file is not None
+        and Path(source.file).absolute() == _secret_path(context, name)
+    )
+
+
+def _secret_path(context: Context, name: str) -> Path:
+    return context.drop_ins.store.state_dir.absolute() / SECRETS_DIRECTORY / name
+
+
+@handles(GRANT_ROTATE)
+async def rotate(context: Context, request: GrantRotateRequest) -> GrantRotateResult:
+    """Replace the administrator's secret at both sites, or the password of this site's web UI."""
+    if not any(grant.kind == request.name and grant.rotate for grant in _list_accounts(context)):
+        raise UserError(
+            f"{context.site} has no {request.name} secret that pairvol has generated",
+            fix="to change a secret of a hand-written file, edit its file and run pairvol config reload",
+        )
+    if request.name == "web":
+        async with context.this_site():
+            await context.present(Plan((f"replace the password of the web UI at {context.site}",)))
+            await context.drop_ins.write_secret(WEB_PASSWORD, generate_secret().encode())
+            await context.apply({})
+        return GrantRotateResult((context.site,), str(_secret_path(context, WEB_PASSWORD)))
+    async with changing_catalog(context, needs_peer=False) as change:
+        action = "replace the administrator's secret, and end the sessions of remote pairvol commands"
+        await context.present(Plan((action,)))
+        await change.commit(_with_new_admin_secret, ADMIN)
+    sites = tuple(site.site for site in change.sites)
+    return GrantRotateResult(sites, str(_secret_path(context, ADMIN_SECRET)), change.absent_site)
+
+
+async def replace_admin_secret(context: Context) -> None:
+    """Replace the administrator's secret, because a retired site has it. Raises UserError."""
+    await context.catalog.change(_with_new_admin_secret)
+    await apply_admin(context.array, context.reloader, context.catalog.version.catalog)  # a pass may wait for a disk
+
+
+def _with_new_admin_secret(catalog: Catalog) -> Catalog:
+    return replace(catalog, admin=Account(ADMIN_USER, generate_secret()))
+
+
+@handles(GRANT_REVOKE)
+async def revoke(context: Context, request: GrantRevokeRequest) -> GrantRevokeResult:
+    """Invalidate a token that this array has issued."""
+    async with context.this_site():
+        if request.name not in (token.name for token in await _list_tokens(context)):
+            raise UserError(
+                f"{context.site} has no valid token {request.name[:40]!r}",
+                fix="pairvol site list --credentials shows the command that revokes each grant",
+            )
+        await context.present(Plan((f"revoke the token {request.name}",)))
+        directory = SiteDirectory(context.drop_ins.store.state_dir)
+        record = await asyncio.to_thread(directory.load_record)
+        issued = [token for token in record.issued if token.name != request.name]
+        await asyncio.to_thread(directory.save_record, replace(record, issued=issued))
+    return GrantRevokeResult(request.name, context.site)

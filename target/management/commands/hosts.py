@@ -1,0 +1,427 @@
+"""The commands ``host add``, ``host set``, ``host remove`` and ``host list``. [IO]
+
+They change the hosts of the catalog, also while the peer is not connected.
+"""
+
+import logging
+import secrets
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from ipaddress import ip_network
+
+from storage_model.errors import UserError, suggest_name
+from storage_model.formats import Message
+from storage_model.management.catalog import Account, Catalog, Host, VolumeMapping
+from storage_model.management.command import Request
+from storage_model.management.hosts import (
+    HOST_ADD,
+    HOST_LIST,
+    HOST_REMOVE,
+    HOST_SET,
+    HostAddRequest,
+    HostAddResult,
+    HostListResult,
+    HostPaths,
+    HostRemoveRequest,
+    HostRemoveResult,
+    HostShim,
+    HostVolume,
+    ListedHost,
+    SiteHosts,
+    expand_short_name,
+)
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.nexus import is_full_name, normalise_name
+from storage_model.options.address import peer_address, split_address
+from storage_model.options.secret import make_secret
+from storage_model.options.token import ShimToken
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
+from target.array.portals import list_portals
+from target.configuration.access import MAX_RULES, check_chap_user, parse_network
+from target.configuration.config import check_iqn
+from target.events.history import select_events
+from target.iscsi.access import AccessRule
+from target.iscsi.transport import PortalConnection
+from target.management.commands.catalog_change import CatalogChange, changing_catalog
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.reconcile.host_drop_in import NOBODY, check_rules_can_change
+from target.management.reconcile.site_volume import VolumeDropIn
+
+log = logging.getLogger("pairvol.management")
+
+MUTUAL_USER = "pairvol"
+"""The name with which both arrays authenticate in mutual CHAP."""
+_SECRET_BYTES = 12  # 16 characters, the longest secret that Windows accepts
+
+
+class _PairName(Message, frozen=True):
+    name: str
+    group: str
+
+
+class _SiteFacts(Message, frozen=True):
+    """The state of one site. ``paths`` has all of its volumes, and ``pairs`` their pairs by volume name."""
+
+    serial: str
+    paths: HostPaths
+    pairs: dict[str, _PairName]
+    rule_count: int
+    logged_in: tuple[str, ...]
+
+    @property
+    def volumes(self) -> set[str]:
+        return {volume.name for volume in self.paths.volumes}
+
+
+class _HostRequest(Request, frozen=True):
+    """The initiator ``name`` and, for a check, its future settings without accounts, and its volumes at the site."""
+
+    name: str
+    host: Host | None = None
+    volumes: tuple[str, ...] = ()
+    has_new_account: bool = False
+
+
+def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
+    """Return the sessions of hosts, and of shims that have their own access rule, by initiator name."""
+    sessions: dict[str, list[PortalConnection]] = {}
+    for connection in context.array.portal.logged_in:
+        nexus = connection.nexus
+        if nexus is None or connection.local_user is not None:
+            continue
+        if nexus.initiator_name not in (ADMIN_INITIATOR_NAME, connection.mask.shim):
+            sessions.setdefault(nexus.initiator_name, []).append(connection)
+    return sessions
+
+
+@step("host.inspect", is_read_only=True)
+async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
+    config, units, logged_in = context.reloader.config, context.array.units, tuple(sorted(list_sessions(context)))
+    check_rules_can_change(config)
+    known = (volume for volume in config.volumes if volume.lun in units and volume.backup is None)
+    passive = {pair.volume for pair in config.pairs if not pair.is_stretched}
+    volumes = tuple(
+        HostVolume(each.name, each.lun, units[each.lun].identity.linux_wwid, each.quorum and each.name in passive)
+        for each in known
+    )
+    paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)
+    pairs = {pair.volume: _PairName(pair.name, pair.group) for pair in config.pairs}
+    return _SiteFacts(config.serial, paths, pairs, len(config.access), logged_in)
+
+
+@step("host.check", is_read_only=True)
+async def list_losses(context: Context, request: _HostRequest) -> Plan:
+    """Return what the initiator would lose at this site with the given settings, or without a rule."""
+    name, texts = request.name, list[str]()
+    for connection in list_sessions(context).get(name, ()):
+        if cause := _find_disturbance(context, request, connection):
+            texts.append(f"{name}, which is logged in at {context.site}, {cause}")
+    catalog = context.catalog.version.catalog
+    granted = catalog.list_host_volumes(catalog.hosts.get(name, Host()), context.array.config.serial)
+    for volume in (VolumeDropIn(context.array, context.reloader, each) for each in granted):
+        if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts():
+            texts.append(f"{name} loses volume {volume.name}, on which it keeps a reservation or registration")
+    for record in context.array.snapshots.list_records() if request.host is None else ():
+        if record.export is not None and record.export.host == name:
+            texts.append(f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}")
+    return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, text) for text in texts))
+
+
+def _find_disturbance(context: Context, request: _HostRequest, connection: PortalConnection) -> str:
+    host, mask = request.host, connection.mask
+    if host is None:
+        return "is disconnected"
+    if request.has_new_account:
+        return "cannot log in without the new CHAP account"
+    if not AccessRule(addresses=tuple(map(ip_network, host.addresses))).matches_address(peer_address(connection.host)):
+        return f"is disconnected, because --address lacks {connection.host}"
+    if host.is_read_only and not mask.read_only:
+        return "is disconnected, because it has write access"
+    visible = (volume.name for volume in context.array.config.volumes if mask.luns is None or volume.lun in mask.luns)
+    lost = [name for name in visible if name not in request.volumes]
+    return f"loses volume {', '.join(lost)}" if lost else ""
+
+
+async def _inspect(change: CatalogChange, name: str) -> list[_SiteFacts]:
+    return [await site.run(inspect_site, _HostRequest(name)) for site in change.sites]
+
+
+async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: str, host: Host | None) -> Plan:
+    """Return the plan for giving the initiator ``name`` the settings ``host``, or for removing it."""
+    catalog, plan, before = change.catalog, Plan(), change.catalog.hosts.get(name)
+    if host == before:
+        return plan
+    old, public = before or Host(), host and replace(host, chap=None, mutual=None)
+    has_new_account = bool(host and host.chap and (host.chap, host.mutual) != (old.chap, old.mutual))
+    for site, facts in zip(change.sites, sites, strict=True):
+        volumes = () if host is None else tuple(catalog.list_host_volumes(host, facts.serial))
+        action = f"remove {name}" if host is None else f"give {name} {', '.join(volumes) or 'no volume'}"
+        plan += Plan((f"{action} at {site.site}",))
+        plan += await site.run(list_losses, _HostRequest(name, public, volumes, has_new_account))
+    if (absent := change.absent_site) and before is not None and before.loses_access(host):
+        text = f"{name} may be using {absent}, which is not connected, and applies the change when it learns of it"
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+    elif absent and not sites[0].rule_count:
+        text = f"hosts that use {absent} without an access rule are locked out when that site connects"
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+    return plan
+
+
+def _check_name(text: str) -> str:
+    try:
+        name = check_iqn(normalise_name(text[:1024]), "IQN")
+    except UserError as error:
+        raise error.followed_by("on a Linux host, it is in /etc/iscsi/initiatorname.iscsi") from None
+    if name in (ADMIN_INITIATOR_NAME, NOBODY):
+        raise UserError(f"{name} is reserved", fix="use the name in the host's /etc/iscsi/initiatorname.iscsi")
+    return name
+
+
+def _check_new_name(text: str) -> str:
+    name = _check_name(text)
+    if is_shim_name(name):
+        raise UserError(f"{name} is the name of a shim", fix="add its host instead, which also admits the shim")
+    return name
+
+
+def _explain_unknown_host(text: str, known: Collection[str]) -> UserError:
+    for host in known:
+        if name_shim(host) == text:
+            return UserError(f"{text} is the shim of {host}, and has no settings of its own", fix="give that host")
+    return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], known)}")
+
+
+def _check_existing_name(context: Context, text: str) -> str:
+    """Like ``_check_name``, but also accept the part of an existing host's name after the colon."""
+    if not is_full_name(normalise_name(text[:1024])):
+        known = context.catalog.version.catalog.hosts
+        if name := expand_short_name(text, known):
+            log.info("host %s: selected as %r by %s", name, text, context.origin)  # for pairvol events IQN
+            return name
+        raise _explain_unknown_host(text, known)
+    return _check_name(text)
+
+
+def _has_existed(context: Context, name: str) -> bool:
+    """Return whether the event history has a completed command for the host. The catalog forgets removed hosts."""
+    history = context.array.history
+    events = select_events([*history.local.list_after(""), *history.peer_copy.list_after("")], names=(name,))
+    return any(event.text.endswith(": completed") for event in events)
+
+
+def _select_volumes(
+    context: Context, sites: Sequence[_SiteFacts], volumes: Collection[str], groups: Collection[str] = ()
+) -> Iterator[VolumeMapping]:
+    """Yield the named volumes and their replicas. A name that both sites have means this site's. Raises UserError."""
+    known_groups = {pair.group for site in sites for pair in site.pairs.values()}
+    for group in set(groups) - known_groups:
+        raise UserError(f"--group {group}: no such group{suggest_name(group, known_groups)}")
+    for config in context.reloader.config.volumes:
+        if config.name in volumes:
+            config.check_not_in_vault()
+    members = [volume for site in sites for volume, pair in site.pairs.items() if pair.group in groups]
+    for name in (*volumes, *members):
+        if (site := next((site for site in sites if name in site.volumes), None)) is None:
+            known = {volume for site in sites for volume in site.volumes}
+            raise UserError(f"--volume {name}: no such volume{suggest_name(name, known)}")
+        yield VolumeMapping(site.serial, name)
+        if (pair := site.pairs.get(name)) is None:
+            continue
+        if len(sites) == 1:  # the name of a hand-written replica is unknown, but is usually the same
+            yield VolumeMapping(context.array.sites.peer_serial, name)
+        for other in sites:
+            yield from (VolumeMapping(other.serial, each) for each, its in other.pairs.items() if its.name == pair.name)
+
+
+def _merge_settings(context: Context, before: Host | None, name: str, request: HostAddRequest) -> Host:
+    """Return the existing host, or a new one, with the options of ``request``. Raises UserError."""
+    host, config = before or Host(), context.array.config
+    uses_chap = (before is None or bool(host.chap or request.chap_account)) if request.chap is None else request.chap
+    is_mutual = (
+        bool(request.mutual_account or (uses_chap and host.mutual)) if request.mutual is None else request.mutual
+    )
+    if not uses_chap and (is_mutual or request.chap_account or request.new_secret):
+        raise UserError("--mutual, --new-secret and --chap-user require CHAP", fix="add --chap")
+    if request.mutual_account and not is_mutual:
+        raise UserError("--mutual-user contradicts --no-mutual", fix="omit one of them")
+
+    def choose_account(given: Account | None, old: Account | None, user: str) -> Account:
+        if given is not None:
+            secret = make_secret(given.secret.encode(), f"the secret of {given.user[:40]}").value.decode()
+            return Account(check_chap_user(given.user, "a CHAP user"), secret)
+        if old is not None and not request.new_secret:
+            return old
+        return Account(user if old is None else old.user, secrets.token_urlsafe(_SECRET_BYTES))
+
+    return replace(
+        host,
+        near=host.near if request.near is None else config.find_serial(request.near, "--near"),
+        is_read_only=host.is_read_only if request.read_only is None else request.read_only,
+        addresses=tuple(str(parse_network(text, "--address")) for text in request.addresses) or host.addresses,
+        chap=choose_account(request.chap_account, host.chap, name) if uses_chap else None,
+        mutual=choose_account(request.mutual_account, host.mutual, MUTUAL_USER) if is_mutual else None,
+    )
+
+
+def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, Host], Plan]:
+    """Return a rule for each other initiator that is logged in to a site without rules, which admits everyone."""
+    open_sites = [site for site in sites if not site.rule_count]
+    everything = frozenset(VolumeMapping(site.serial, volume) for site in open_sites for volume in site.volumes)
+    hosts, plan = {}, Plan()
+    for other in sorted({each for site in open_sites for each in site.logged_in} - {name}):
+        try:
+            hosts[_check_new_name(other)] = Host(everything)
+            plan += Plan((f"give {other}, which is logged in, all volumes without CHAP",))
+        except UserError:
+            if is_shim_name(other):
+                text = f"the shim {other} is locked out until it is restarted with a token from pairvol host add"
+            else:
+                text = f"{other!r} is locked out, because it has no [[access]] rule and is not an iSCSI name"
+            plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+    return hosts, plan
+
+
+def _check_hosts(catalog: Catalog, added_count: int, sites: Sequence[_SiteFacts]) -> None:
+    """Raise UserError if a site could not load the rules for ``catalog``."""
+    if max(site.rule_count for site in sites) + added_count > MAX_RULES:
+        raise UserError(f"a site can have at most {MAX_RULES} access rules", fix="remove a host first")
+    hosts = catalog.hosts.values()
+    if {host.chap.secret for host in hosts if host.chap} & {host.mutual.secret for host in hosts if host.mutual}:
+        raise UserError("a CHAP secret cannot also be a mutual CHAP secret", fix="give the host another one")
+
+
+def _select_paths(catalog: Catalog, host: Host, site: _SiteFacts) -> HostPaths:
+    granted = set(catalog.list_host_volumes(host, site.serial))
+    return replace(site.paths, volumes=tuple(each for each in site.paths.volumes if each.name in granted))
+
+
+def _plan_shim(context: Context, name: str, host: Host, paths: Mapping[str, HostPaths]) -> HostShim | None:
+    """Return the shim that the host needs, if any. ``paths`` has the connected sites by serial. Raises UserError."""
+    disks = [volume.name for site in paths.values() for volume in site.volumes if volume.needs_shim]
+    if not disks or host.is_read_only:
+        return None
+    if not host.near:
+        raise UserError(
+            f"volume {disks[0]} is a quorum disk, which the host reserves through a shim at its own site",
+            fix=f"add --near {context.site} or --near {context.array.config.peer_site_name}",
+        )
+    if (site := paths.get(host.near)) is None:
+        return None
+    accounts = tuple((each.user, each.secret) for each in (host.chap, host.mutual) if each is not None)
+    token = ShimToken(name, split_address(site.portals[0].address), site.target, accounts)
+    return HostShim(token.encode(), site.site)
+
+
+def _loses_shim(catalog: Catalog, before: Host, host: Host, sites: Sequence[_SiteFacts]) -> bool:
+    """Return True if the host had a shim at a site at which it has none with its new settings."""
+    volumes = (volume for site in sites for volume in _select_paths(catalog, before, site).volumes)
+    had_shim = bool(before.near) and not before.is_read_only and any(volume.needs_shim for volume in volumes)
+    return had_shim and (host.near != before.near or host.is_read_only)
+
+
+@handles(HOST_ADD)
+async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
+    """Create or extend a host, and return what it needs to log in."""
+    name = _check_existing_name(context, request.name) if request.must_exist else _check_new_name(request.name)
+    async with changing_catalog(context, needs_peer=False) as change:
+        sites, catalog = await _inspect(change, name), change.catalog
+        if request.must_exist and name not in catalog.hosts:
+            raise _explain_unknown_host(name, catalog.hosts)
+        before = catalog.hosts.get(name)
+        host = _merge_settings(context, before, name, request)
+        added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
+        host = replace(host, mappings=host.mappings | added)
+        paths = {site.serial: _select_paths(catalog, host, site) for site in sites}
+        shim = _plan_shim(context, name, host, paths)
+        bystanders, plan = _keep_bystanders(sites, name)
+        hosts = {**bystanders, name: host}
+        _check_hosts(catalog.with_hosts(hosts), len(hosts.keys() - catalog.hosts.keys()), sites)
+        await context.present(await _plan_host(change, sites, name, host) + plan)
+        await change.commit_hosts(hosts)
+    near = context.array.sites.of(host.near) if host.near else None
+    return HostAddResult(
+        name,
+        near,
+        host.is_read_only,
+        host.addresses,
+        host.chap,
+        host.mutual,
+        tuple(paths.values()),
+        tuple(bystanders),
+        change.absent_site,
+        shim,
+        has_stale_shim_login=before is not None and _loses_shim(catalog, before, host, sites),
+    )
+
+
+@handles(HOST_SET)
+async def set_host(context: Context, request: HostAddRequest) -> HostAddResult:
+    """Change or extend an existing host."""
+    return await add_host.function(context, replace(request, must_exist=True))
+
+
+@handles(HOST_REMOVE)
+async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemoveResult:
+    """Remove a host, or take some volumes from it."""
+    name, config = _check_existing_name(context, request.name), context.reloader.config
+    async with changing_catalog(context, needs_peer=False) as change:
+        sites, before, host = await _inspect(change, name), change.catalog.hosts.get(name), None
+        if before is None and any(normalise_name(rule.initiator) == name for rule in config.access):
+            raise UserError(
+                f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairvol config reload"
+            )
+        if before is None and not _has_existed(context, name):  # an interrupted removal can be repeated
+            raise _explain_unknown_host(name, change.catalog.hosts)
+        mappings = frozenset() if before is None else before.mappings
+        missing = {each.volume for each in mappings}.difference(*(site.volumes for site in sites))
+        lost = set(_select_volumes(context, sites, set(request.volumes) - missing))
+        if before is not None and request.volumes:
+            kept = (each for each in mappings - lost if each.volume not in request.volumes)
+            host = replace(before, mappings=frozenset(kept))
+        await context.present(await _plan_host(change, sites, name, host))
+        await change.commit_hosts({name: host})
+    rules = () if request.volumes else context.array.portal.access.rules
+    other = next((rule.initiator for rule in rules if rule.matches_name(name)), None)
+    changed = () if host == before else tuple(site.site for site in change.sites)
+    return HostRemoveResult(name, request.volumes, changed, other, change.absent_site)
+
+
+@step("host.list", is_read_only=True)
+async def list_rules(context: Context, request: Request) -> SiteHosts:
+    """Return this site's access rules, each with the number of its sessions."""
+    config, portal = context.reloader.config, context.array.portal
+    matched = (
+        portal.access.find_rule(name, connection.host)
+        for name, connections in list_sessions(context).items()
+        for connection in connections
+    )
+    in_use = Counter((rule.initiator, rule.addresses) for rule in matched if rule is not None)
+    managed = set() if config.state_dir is None else set(context.catalog.version.catalog.hosts)
+    hosts = []
+    for rule in (rule for rule in config.access if rule.initiator != NOBODY):
+        by_lun = None if rule.luns is None else tuple(each.name for each in config.volumes if each.lun in rule.luns)
+        listed = ListedHost(
+            rule.initiator,
+            volumes=by_lun if rule.volumes is None else rule.volumes,
+            near=None if rule.near is None else config.site_name if rule.near else config.peer_site_name,
+            read_only=rule.read_only,
+            admin=rule.admin,
+            chap="mutual" if rule.mutual else "one-way" if rule.chap else "none",
+            addresses=tuple(map(str, rule.addresses)),
+            managed=rule.initiator in managed,
+            sessions=in_use.pop((rule.initiator, rule.addresses), 0),
+        )
+        hosts.append(listed)
+        managed.discard(rule.initiator)  # a later rule for the same name is hand-written
+    return SiteHosts(context.site, bool(config.access), tuple(hosts))
+
+
+@handles(HOST_LIST)
+async def list_hosts(context: Context, request: Request) -> HostListResult:
+    """Return the access rules of this site and, if it responds, of the peer."""
+    here = await context.run(list_rules, request)
+    with suppress(PeerUnavailable):
+        return HostListResult((here, await context.peer.run(list_rules, request)), None)
+    return HostListResult((here,), None if context.array.peer is None else context.array.config.peer_site_name)

@@ -1,0 +1,431 @@
+"""The commands ``site set --link-address``, ``site reconnect``, ``site rekey link`` and ``site set --trust``. [IO]
+
+A move takes three steps. After a crash at any point, the connecting array still tries the address on which its peer
+listens:
+
+1. The peer of the moving site tries the new address first, and the previous one second.
+2. The moving site listens on the new address.
+3. After a successful probe, the peer forgets the previous address.
+"""
+
+import asyncio
+import errno
+import re
+import secrets
+import ssl
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Annotated
+
+from msgspec import Meta
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.management.command import Request
+from storage_model.management.link import (
+    LINK_MOVE,
+    LINK_RECONNECT,
+    LINK_REKEY,
+    LINK_TRUST,
+    LinkMoveRequest,
+    LinkMoveResult,
+    LinkReconnectResult,
+    LinkRekeyResult,
+    LinkTrustRequest,
+    LinkTrustResult,
+)
+from storage_model.management.plan import Plan
+from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.pair.states import FenceLevel, PairState
+from target.array.peer import Peer
+from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
+from target.management.execution.context import (
+    Context,
+    PeerSession,
+    PeerUnavailable,
+    Site,
+    handles,
+    require_second_site,
+    step,
+)
+from target.management.setup.greeting import fetch_greeting, format_fingerprint
+from target.network.certificates import is_self_signed
+from target.replication.control.first_contact import Hold
+from target.replication.link.tls import LinkTls, generate_certificate
+from target.state.drop_in_store import SECRETS_DIRECTORY
+
+CONNECT_WAIT_SECONDS = 3.0
+RESYNC_WAIT_SECONDS = 30.0
+_POLL_SECONDS = 0.05
+
+_TAG = "[0-9a-f]{8}"
+"""The random part of the names of the files that one attempt writes."""
+GENERATED_FILES = re.compile(rf"link-{_TAG}[.-].*")
+_SETUP_FILES = re.compile(r"link\.(crt|key)|link-peer\.crt")
+
+
+class _Probe(Message, frozen=True):
+    """The reason why a test connection has failed, or "", and the address that was last reached."""
+
+    error: str
+    reached: str
+
+
+class _AddressRequest(Request, frozen=True):
+    address: str
+    keep_previous: bool = False
+
+
+class _Attempt(Request, frozen=True):
+    """One attempt to change the certificates."""
+
+    tag: Annotated[str, Meta(pattern=rf"\A{_TAG}\Z")]
+
+
+class _Offer(_Attempt, frozen=True):
+    """An array's new certificate, and the one that it uses, in PEM format."""
+
+    certificate: str
+    in_use: str
+
+
+def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
+    """Return the array's peer and the settings of the link. Raises UserError if there is none."""
+    peer, config = require_second_site(context.array), context.array.config.remote_copy
+    assert config is not None
+    return peer, config
+
+
+async def change_link(context: Context, **keys: str | None) -> None:
+    """Set keys of ``[remote_copy]`` in the link's drop-in, or remove those that are None, and reload."""
+    check_not_overridden(context, keys)
+    document = context.drop_ins.read("link") or {}
+    table = {key: value for key, value in (document.get("remote_copy", {}) | keys).items() if value is not None}
+    await context.apply({"link": document | {"remote_copy": table}})
+
+
+def check_not_overridden(context: Context, keys: Iterable[str]) -> None:
+    """Raise UserError if a drop-in that is merged after the link's sets one of these ``[remote_copy]`` keys."""
+    for name, document in context.drop_ins.documents.items():
+        for key in document.get("remote_copy", {}).keys() & keys if name > "link" else ():
+            raise UserError(
+                f"{context.drop_ins.store.directory / name}.toml overrides remote_copy.{key}, so a change would have"
+                " no effect",
+                fix="move the key to a file whose name sorts before link.toml, and run pairvol config reload",
+            )
+
+
+async def _probe_link(context: Context, peer: PeerSession) -> _Probe:
+    """Have the connecting array open a test connection."""
+    dialer: Site = context if require_link(context)[0].link.is_dialer else peer
+    return await dialer.run(probe, Request())
+
+
+@step("link.probe", is_read_only=True)
+async def probe(context: Context, request: Request) -> _Probe:
+    """Open a test connection."""
+    link = require_link(context)[0].link
+    if not link.is_dialer:
+        raise UserError(
+            "this array listens for its peer, so it cannot test the link", fix="run the command at the other site"
+        )
+    return _Probe(await link.probe.run(), str(Address(*link.reached_address)))
+
+
+async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    """Poll ``condition`` for at most ``seconds``, and return its last value."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + seconds
+    while not condition() and clock() < deadline:  # noqa: ASYNC110 - no event
+        await asyncio.sleep(_POLL_SECONDS)
+    return condition()
+
+
+@handles(LINK_MOVE)
+async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
+    """Change the link address of a site at both arrays or, if the link is down, at this one."""
+    (peer, _), is_here = require_link(context), request.name is None or is_this_site(context, request.name)
+    other = context.array.config.peer_site_name
+    site = context.site if is_here else other
+    if peer.rpc is None:
+        async with context.this_site():
+            address = _parse_new_address(context, request.address, is_here=is_here)
+            await context.present(Plan((f"set the link address of {site} to {address}, at {context.site} only",)))
+            await context.run(set_listen if is_here else set_peer, _AddressRequest(str(address)))
+        context.progress(f"changed at {context.site}; waiting for {other} to connect")
+        await wait_until(lambda: peer.rpc is not None, CONNECT_WAIT_SECONDS)
+    if is_complete := peer.rpc is not None:
+        async with context.both_sites() as session:
+            address = _parse_new_address(context, request.address, is_here=is_here)
+            await (context if is_here else session).run(check_address, _AddressRequest(str(address)))
+            await context.present(Plan((f"set the link address of {site} to {address}",)))
+            await _move_at_both_sites(context, session, str(address), is_here=is_here)
+    name = request.name or context.array.config.site or context.array.config.serial
+    command = f"pairvol site set {name} --link-address {address}"
+    return LinkMoveResult(site, str(address), None if is_complete else other, command)
+
+
+def is_this_site(context: Context, name: str) -> bool:
+    """Return True if ``name`` is this site's name or serial number, and False if the peer's. Raises UserError."""
+    config, (_, link) = context.array.config, require_link(context)
+    own, other = config.site or config.serial, link.peer_site or link.peer_serial
+    if name not in (own, other, config.serial, link.peer_serial):
+        raise UserError(f"there is no site {name[:80]!r}; the sites are {own} and {other}", fix="give one of them")
+    return name in (own, config.serial)
+
+
+def _parse_new_address(context: Context, text: str, *, is_here: bool) -> Address:
+    """Return the new address of the moving site, which keeps its port by default. Raises UserError."""
+    config, (_, link) = context.array.config, require_link(context)
+    current, taken = (link.listen, link.peer) if is_here else (link.peer, link.listen)
+    address = _parse(text, current.port)
+    if address == taken:
+        other = config.peer_site_name if is_here else config.site_name
+        raise UserError(f"{address} is the link address of {other}", fix="choose another address or port")
+    return address
+
+
+def _parse(text: str, default_port: int | None = None) -> Address:
+    try:
+        address = split_address(text, default_port, brackets=True)
+    except ValueError as error:
+        raise UserError(
+            f"address {text[:80]!r}: {error}", fix="give an address such as 192.0.2.2 or 192.0.2.2:3262"
+        ) from None
+    if is_wildcard_address(address.host) or not address.port:
+        raise UserError(f"the peer cannot connect to {address}", fix="give an address and a port of the site's machine")
+    return address
+
+
+async def _move_at_both_sites(context: Context, session: PeerSession, address: str, *, is_here: bool) -> None:
+    moving: Site = context if is_here else session
+    other: Site = session if is_here else context
+    old_peer = await other.run(set_peer, _AddressRequest(address, keep_previous=True))
+    undo = [partial(other.run, set_peer, _AddressRequest(old_peer))]
+    try:
+        old_listen = await moving.run(set_listen, _AddressRequest(address))
+        undo.append(partial(moving.run, set_listen, _AddressRequest(old_listen)))
+        result = await _probe_link(context, session)
+        is_listener_moving = is_here != require_link(context)[0].link.is_dialer
+        if result.error or (is_listener_moving and result.reached != address):
+            cause = result.error or "only the previous address works"
+            raise UserError(f"a test connection failed: {cause}", fix="check the address, the routes and the firewall")
+    except PeerUnavailable:
+        raise
+    except UserError as error:
+        for revert in reversed(undo):
+            await revert()
+        raise error.followed_by("the address was not changed") from None
+    await other.run(set_peer, _AddressRequest(address))
+
+
+@step("link.check_address", is_read_only=True)
+async def check_address(context: Context, request: _AddressRequest) -> None:
+    """Raise UserError unless this machine has the address. With a wildcard listener, it may be that of a NAT."""
+    address = _parse(request.address)
+    if not is_wildcard_address(require_link(context)[1].listen.host):
+        try:
+            server = await asyncio.get_running_loop().create_server(
+                asyncio.Protocol, address.host, 0, start_serving=False
+            )
+        except OSError:
+            raise UserError(
+                f"{address.host} is not an address of the machine of {context.array.config.site_name}",
+                fix="add it there first, and keep the previous one until the link has moved",
+            ) from None
+        server.close()
+
+
+@step("link.set_listen")
+async def set_listen(context: Context, request: _AddressRequest) -> str:
+    """Listen on the address; a wildcard listener only takes its port. Return the previous address."""
+    previous, address = require_link(context)[1].listen, split_address(request.address)
+    if is_wildcard_address(previous.host):
+        address = Address(previous.host, address.port)
+    if require_link(context)[0].link.is_dialer and address.port != previous.port:
+        await _check_port_is_free(address)
+    await change_link(context, listen=str(address))
+    return str(previous)
+
+
+async def _check_port_is_free(address: Address) -> None:
+    """Raise UserError if ``address`` is in use. The connecting array needs it only later, for a replacement's join."""
+    try:
+        (await asyncio.get_running_loop().create_server(asyncio.Protocol, *address, start_serving=False)).close()
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise UserError(f"{address} is in use", fix="choose another port") from None
+
+
+@step("link.set_peer")
+async def set_peer(context: Context, request: _AddressRequest) -> str:
+    """Connect to the address. Return the previous address, which ``keep_previous`` keeps as a second."""
+    (peer, config), address = require_link(context), split_address(request.address)
+    previous = Address(*peer.link.reached_address) if peer.link.is_dialer and peer.link.is_up else config.peer
+    is_kept = request.keep_previous and previous != address
+    await change_link(context, peer=str(address), second_peer=str(previous) if is_kept else None)
+    return str(previous)
+
+
+@handles(LINK_RECONNECT)
+async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
+    """Replace the established connection by one with the current settings, if a test connection succeeds."""
+    peer, _ = require_link(context)
+    async with context.observing_peer() as session:
+        mirroring = [replica for replica in peer.replicas if replica.state is PairState.PAIR]
+        for replica in mirroring:
+            name, fence = replica.identity.name, replica.record.committed.fence
+            if fence is not FenceLevel.NEVER:
+                raise UserError(
+                    f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors",
+                    fix=f"run pairvol pair split {name}",
+                )
+        if error := (await _probe_link(context, session)).error:
+            raise UserError(
+                f"a test connection failed, so the link was left as it is: {error}",
+                fix=f"check the address and the firewall, and that {context.array.sites.peer} is running",
+            )
+        await context.present(
+            Plan((f"close the connection to {session.site} and open a new one; hosts pause briefly",))
+        )
+        old = peer.rpc
+        peer.link.reconnect(f"pairvol site reconnect, by {context.origin}")
+    if not await wait_until(lambda: peer.rpc not in (None, old), RESYNC_WAIT_SECONDS):
+        raise UserError(f"the link has not reconnected yet: {peer.link.down_reason}", fix="see pairvol health")
+
+    def list_pending() -> list[str]:
+        return [
+            each.identity.name
+            for each in mirroring
+            if each.state is not PairState.PAIR or not each.is_connected or each.group.is_partitioned
+        ]
+
+    await wait_until(lambda: not list_pending(), RESYNC_WAIT_SECONDS)
+    return LinkReconnectResult(session.site, peer.link.is_encrypted, tuple(list_pending()))
+
+
+@handles(LINK_REKEY)
+async def rekey(context: Context, request: Request) -> LinkRekeyResult:
+    """Replace the link's certificates and private keys. The private keys stay at their sites.
+
+    Each step runs at both arrays before the next begins, and is one atomic change of the link's drop-in. The arrays
+    therefore accept each other after a crash at any point, and a new attempt can start from any of these states.
+
+    1. *accept*: accept the peer's new certificate besides the one that it uses.
+    2. *switch*: use the new certificate.
+    3. *finish*, after a successful probe: accept only the peer's new certificate, and delete the old files.
+    """
+    async with context.both_sites() as peer:
+        sites: tuple[Site, ...] = peer, context
+        for site in sites:
+            await site.run(check_rekey, Request())
+        await context.present(Plan(tuple(f"replace the link certificate and key of {site.site}" for site in sites)))
+        context.progress("exchanging new credentials")
+        attempt = _Attempt(secrets.token_hex(4))
+        offers = [await site.run(generate, attempt) for site in sites]
+        for site, offer in zip(sites, reversed(offers), strict=True):
+            await site.run(accept, offer)
+        context.progress("switching to the new credentials")
+        for site in sites:
+            await site.run(switch, attempt)
+        if error := (await _probe_link(context, peer)).error:
+            raise UserError(
+                f"a test connection failed: {error}; the old credentials are still accepted",
+                fix="fix the cause, and repeat pairvol site rekey link",
+            )
+        context.progress("revoking the old credentials")
+        for site in sites:
+            await site.run(finish, attempt)
+        await _probe_link(context, peer)
+    return LinkRekeyResult((context.site, peer.site))
+
+
+@handles(LINK_TRUST)
+async def trust(context: Context, request: LinkTrustRequest) -> LinkTrustResult:
+    """Accept the certificate that the disconnected peer presents, in place of the known one.
+
+    An outdated array also replaces its own certificate, so that the peer need not accept one that it has revoked.
+    """
+    async with context.this_site():
+        (peer, link), tls = require_link(context), await _require_generated_certificate(context)
+        name, answer = context.array.config.peer_site_name, await fetch_greeting(link.peer)
+        if answer is None:
+            raise UserError(f"{name} does not answer at {link.peer}", fix="start its array, and repeat the command")
+        greeting, certificate = answer
+        if greeting.identity != peer.identity or format_fingerprint(certificate) != request.fingerprint.lower():
+            raise UserError(f"{name} does not present that certificate", fix="see pairvol health at both sites")
+        is_new, attempt = certificate not in tls.trusted, _Attempt(secrets.token_hex(4))
+        is_renewed = is_new and peer.first_contact.hold is Hold.OUTDATED
+        actions = [f"accept only the certificate {request.fingerprint} from {name}"] if is_new else []
+        actions += [f"replace the link certificate and key of {context.site}"] if is_renewed else []
+        await context.present(Plan(tuple(actions)))
+        if is_renewed:
+            await context.run(generate, attempt)
+            await context.run(switch, attempt)
+        if is_new:
+            pem = ssl.DER_cert_to_PEM_cert(certificate)
+            await context.drop_ins.write_secret(f"link-{attempt.tag}-peer.crt", pem.encode())
+            await context.run(finish, attempt)
+        own = format_fingerprint((await _require_generated_certificate(context)).certificate)
+    return LinkTrustResult(name, None if own in greeting.trusted else f"pairvol site set --trust {own}")
+
+
+async def _require_generated_certificate(context: Context) -> LinkTls:
+    """Return the link's credentials. Raises UserError unless a command can replace them."""
+    if (tls := require_link(context)[0].link.tls) is None:
+        raise UserError(
+            "the link has no certificates to replace", fix="add them to [remote_copy], and run pairvol config reload"
+        )
+    if not await asyncio.to_thread(is_self_signed, tls.certificate):
+        raise UserError(
+            "the link's certificate is from your own CA",
+            fix="at each site, replace the files remote_copy.certificate_file and remote_copy.private_key_file, and run"
+            " pairvol config reload",
+        )
+    check_not_overridden(context, LinkTlsConfig._fields)
+    return tls
+
+
+@step("link.check_rekey", is_read_only=True)
+async def check_rekey(context: Context, request: Request) -> None:
+    """Raise UserError unless this array can take part in ``site rekey link``."""
+    await _require_generated_certificate(context)
+    if not require_link(context)[0].link.is_encrypted:
+        raise UserError(
+            "the established connection predates the link's credentials", fix="run pairvol site reconnect first"
+        )
+
+
+@step("link.generate")
+async def generate(context: Context, request: _Attempt) -> _Offer:
+    """Store a new key and certificate, which are not used yet."""
+    tls = await _require_generated_certificate(context)
+    new = await asyncio.to_thread(generate_certificate, context.array.config.serial)
+    await context.drop_ins.write_secret(f"link-{request.tag}.crt", new.certificate.encode())
+    await context.drop_ins.write_secret(f"link-{request.tag}.key", new.private_key.encode())
+    return _Offer(request.tag, new.certificate, ssl.DER_cert_to_PEM_cert(tls.certificate))
+
+
+@step("link.accept")
+async def accept(context: Context, request: _Offer) -> None:
+    """Accept both certificates of the peer."""
+    write = context.drop_ins.write_secret
+    await write(f"link-{request.tag}-peer.crt", request.certificate.encode())
+    both = await write(f"link-{request.tag}-peer-both.crt", (request.certificate + request.in_use).encode())
+    await change_link(context, ca_file=both)
+
+
+@step("link.switch")
+async def switch(context: Context, request: _Attempt) -> None:
+    """Use the new certificate."""
+    prefix = f"{SECRETS_DIRECTORY}/link-{request.tag}"
+    await change_link(context, certificate_file=f"{prefix}.crt", private_key_file=f"{prefix}.key")
+
+
+@step("link.finish")
+async def finish(context: Context, request: _Attempt) -> None:
+    """Accept only the peer's new certificate, and delete the files that are no longer used."""
+    await change_link(context, ca_file=f"{SECRETS_DIRECTORY}/link-{request.tag}-peer.crt")
+    await context.reloader.remove_unused_secrets(GENERATED_FILES)
+    if context.drop_ins.read("site") is not None:
+        await context.reloader.remove_unused_secrets(_SETUP_FILES)

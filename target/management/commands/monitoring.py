@@ -1,0 +1,136 @@
+"""The commands ``events`` and ``health``, and the tasks that record health changes and the peer's events. [IO]"""
+
+import asyncio
+import logging
+from contextlib import suppress
+from itertools import count
+
+from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.health.report import Health, Level
+from storage_model.management.command import Request
+from storage_model.management.configuration import HEALTH
+from storage_model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
+from storage_model.nexus import is_full_name
+from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
+from target.array.array import Array
+from target.configuration.config import ArrayConfig
+from target.events.history import MAX_EVENTS, select_events
+from target.management.execution.context import Context, handles, step
+from target.management.services.web.status import report_array
+
+COPY_INTERVAL_SECONDS = 2.0
+"""How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""
+_HEALTH_INTERVAL_SECONDS = 1.0
+_HEALTH_SECONDS_PER_VOLUME = 0.02  # with many volumes, this limits the evaluations to about 1% of the CPU time
+_LOG_LEVELS = {Level.HEALTHY: logging.INFO, Level.AT_RISK: logging.WARNING, Level.NO_SERVICE: logging.ERROR}
+_PAGE_EVENTS = 100  # RPC frames bypass the link's scheduler, so they must be small
+_EVENT_OVERHEAD_BYTES = 256  # the JSON of an event without its text
+
+
+@handles(EVENTS)
+async def list_events(context: Context, request: EventsRequest) -> EventsResult:
+    """Return the events of both sites, after fetching the peer's latest."""
+    config, history, notes = context.array.config, context.array.history, []
+    if context.array.peer is not None:
+        try:
+            await copy_peer_events(context)
+        except UserError:
+            notes.append(f"{config.peer_site_name} is not connected; its events since the last contact are missing")
+    after = request.after
+    local, remote = history.local.list_after(after.local or ""), history.peer_copy.list_after(after.peer or "")
+    cursor = Cursor(local[-1].id if local else after.local, remote[-1].id if remote else after.peer)
+    events = select_events([*local, *remote], request.since, _find_related_names(config, request.name))
+    if request.name and not (
+        events or after.local or after.peer or select_events([*local, *remote], 0, {request.name})
+    ):
+        _check_name_exists(context, request.name)
+    if omitted := _count_excess(events):
+        notes.append(f"the {omitted} oldest events are omitted; give a NAME to select fewer")
+    return EventsResult(tuple(events[omitted:]), tuple(notes), cursor)
+
+
+def _check_name_exists(context: Context, name: str) -> None:
+    """Raise UserError unless ``name`` is a volume, pair, group, site or host, which may have events later."""
+    config = context.array.config
+    known = {volume.name for volume in config.volumes} | {config.site_name}
+    known |= {each for pair in config.pairs for each in (pair.name, pair.group) if each}
+    known |= set() if context.array.peer is None else {config.peer_site_name}
+    if name not in known and not is_full_name(name):
+        raise UnknownName(f"no event names {name[:80]}{suggest_name(name[:80], known)}", name)
+
+
+def _find_related_names(config: ArrayConfig, name: str) -> set[str]:
+    """Return ``name`` and, if it is a volume, a pair or a group, the other names of its pairs."""
+    related = (names for pair in config.pairs if name in (names := (pair.name, pair.volume, pair.group)))
+    return {each for names in ((name,), *related) for each in names if each} if name else set()
+
+
+def _count_excess(events: list[Event]) -> int:
+    """Return the number of oldest events that do not fit into a reply."""
+    free_bytes = MAX_REPLY_BYTES
+    for index in reversed(range(len(events))):
+        text = events[index].text
+        free_bytes -= _EVENT_OVERHEAD_BYTES + len(text) * (2 if text.isascii() else 12)  # with JSON's escapes
+        if free_bytes < 0:
+            return index + 1
+    return 0
+
+
+async def record_health_changes(array: Array) -> None:
+    """Add an event whenever the health level changes, until cancelled. The log already has the causes."""
+    before = Level.HEALTHY.label
+    for number in count():
+        await asyncio.sleep(max(_HEALTH_INTERVAL_SECONDS, len(array.units) * _HEALTH_SECONDS_PER_VOLUME))
+        if not array.is_health_due(number):
+            continue
+        health = array.health()
+        if health.title != before:
+            text = f"health: {before} -> {health.format_headline()}"
+            array.history.record(_LOG_LEVELS[health.level], "health", health.level, text)
+            before = health.title
+
+
+async def keep_peer_events(context: Context) -> None:
+    """Keep the copy of the peer's events up to date, until cancelled."""
+    while True:
+        await asyncio.sleep(COPY_INTERVAL_SECONDS)
+        with suppress(UserError):
+            await copy_peer_events(context)
+
+
+async def copy_peer_events(context: Context) -> None:
+    """Fetch the events that the copy lacks. Raises UserError if the peer does not respond."""
+    copy = context.array.history.peer_copy
+    for _ in range(MAX_EVENTS // _PAGE_EVENTS + 1):
+        events = await context.peer.run(read_events, _PageRequest(copy.cursor))
+        for event in events:
+            copy.add(event)
+        if len(events) < _PAGE_EVENTS:
+            return
+
+
+class _PageRequest(Request, frozen=True):
+    after: str | None
+
+
+@step("events.read", is_read_only=True)
+async def read_events(context: Context, request: _PageRequest) -> list[Event]:
+    """Return the next page of this array's events after the one with the ID ``after``."""
+    return context.array.history.local.list_after(request.after or "")[:_PAGE_EVENTS]
+
+
+@step("array.read", is_read_only=True)
+async def read_report(context: Context, request: Request) -> JsonObject:
+    """Return this array's volumes and sessions, for the peer's web UI."""
+    return {"array": report_array(context.array)}
+
+
+async def fetch_peer_report(context: Context) -> JsonObject:
+    """Return the peer's volumes and sessions. Raises UserError."""
+    return await context.peer.run(read_report, Request())
+
+
+@handles(HEALTH)
+async def report_health(context: Context, request: Request) -> Health:
+    """Return the health of both sites, for an array that has no logical unit to receive REPORT ARRAY."""
+    return context.array.health()

@@ -1,0 +1,36 @@
+"""The errors for a volume or a snapshot that exists only at the other site. [IO]"""
+
+from contextlib import suppress
+
+from storage_model.errors import UserError
+from storage_model.management.snapshot import SNAPSHOT_RESTORE
+from storage_model.management.volumes import VOLUME_LOCATE, VolumeLocateRequest, VolumeLocation
+from target.management.commands.snapshots import has_snapshot, name_for_peer
+from target.management.commands.volume.facts import VolumeRequest, inspect_site
+from target.management.execution.context import Context, handles
+
+
+async def find_at_peer(
+    context: Context, name: str, snapshot: str | None = None, *, command: str = ""
+) -> UserError | None:
+    """Return an error that names the peer if it has the volume or snapshot that this site lacks, or else None."""
+    array = context.array
+    with suppress(UserError):  # there is no peer, it is not connected, or the name is malformed
+        session, peer = context.peer, array.config.peer_site_name
+        fix = f"run the command there: on its machine, or with -a {peer} and a profile"
+        if snapshot is None:
+            if (await session.run(inspect_site, VolumeRequest(name))).volume is not None:
+                return UserError(f"volume {name} exists only at {peer}, not at {context.site}", fix=fix)
+        elif await has_snapshot(session, name_for_peer(array, name), snapshot):
+            problem = f"snapshot {snapshot} of {name} exists only at {peer}, not at {context.site}"
+            is_local_only = command == SNAPSHOT_RESTORE.name  # its --site is only a safeguard
+            return UserError(problem, fix=fix if is_local_only else f"repeat the command with --site {peer}")
+    return None
+
+
+@handles(VOLUME_LOCATE)
+async def locate_volume(context: Context, request: VolumeLocateRequest) -> VolumeLocation:
+    """Return whether the peer has a volume that the CLI has not found here."""
+    is_here = any(volume.name == request.name for volume in context.array.config.volumes)
+    error = None if is_here else await find_at_peer(context, request.name)
+    return VolumeLocation("" if error is None else str(error))

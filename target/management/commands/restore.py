@@ -1,0 +1,411 @@
+"""The command ``snapshot restore``: its plan, its abort, and the wait for the pairs. [IO]"""
+
+import logging
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import asdict, replace
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
+from target.array.served_volume import ServedVolume
+from target.array.snapshots.operations import find_snapshot, find_volumes
+from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
+from target.array.snapshots.restore import Restore
+from target.management.commands.snapshots import (
+    check_disks_respond,
+    check_names,
+    describe_snapshot,
+    list_abort_losses,
+    list_space_needs,
+    report_while,
+)
+from target.management.execution.context import Context, PeerUnavailable, Wait, handles, intent, is_link_trusted, step
+from target.replication.control.control import PairControl
+from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica.replica import Replica
+from target.volumes.store_access import StoreUnresponsive
+
+log = logging.getLogger("pairvol.management")
+
+MAX_NAMED_HOSTS = 8
+MAX_OUTAGE_SECONDS = 60.0
+"""How long the peer may be away and still get its P-VOLs back. After that, hosts are assumed to have failed over."""
+
+
+class _PairsRequest(Request, frozen=True):
+    sizes: dict[str, RestoreSize]
+    """The effect of the restore at the sender, by pair name."""
+
+
+class _Hosts(Message, frozen=True):
+    """The hosts that may have the volumes mounted, each as ``NAME at SITE``."""
+
+    logged_in: tuple[str, ...] = ()
+    disconnected: tuple[str, ...] = ()
+    """The hosts whose sessions have ended without a logout."""
+
+
+class _PeerEffects(Message, frozen=True):
+    hosts: _Hosts
+    space: tuple[SpaceNeed, ...]
+
+
+class _SwapRequest(Request, frozen=True):
+    pair: str
+    epoch: int
+
+
+class _Restoration(Request, frozen=True):
+    """The pairs that a restore changes only for its duration."""
+
+    subject: str
+    """The names of all of them."""
+    split_epochs: dict[str, int]
+    """The epoch in which it splits each pair that was not split before. A later split is the operator's."""
+    borrowed: tuple[str, ...]
+    """The active/passive pairs whose P-VOLs it takes from the peer."""
+
+
+@handles(SNAPSHOT_RESTORE)
+async def restore_snapshot(context: Context, request: RestoreRequest) -> RestoreResult:
+    """Restore the volumes of a snapshot or abort that, and wait for the resync of their pairs."""
+    array, site = context.array, request.site
+    check_names(request)
+    if site is not None and not array.config.is_this_site(site):
+        command = f"pairvol snapshot restore {request.name} {request.snapshot}{' --abort' if request.abort else ''}"
+        fix = f"run the command there, on its machine or with -a {site} and a profile: {command}"
+        raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix=fix)
+    records = find_snapshot(array, request.name, request.snapshot)
+    volumes = [record.volume for record in records]
+    pairs, restored_bytes = array.restores.find_pairs(volumes), 0
+    notes: list[str] = []
+    old_wwids = _read_wwids(context, volumes)
+    if request.abort:
+        await context.present(_plan_abort(context, request, records, pairs))
+    else:
+        await context.present(plan := await _plan_restore(context, request, records, pairs))
+        notes = [loss.text for loss in plan.losses if loss.kind is LossKind.HOST_DISK]
+    async with _returning_pairs(context, pairs, notes):
+        if request.abort:
+            await report_while(context, array.restores.abort(records[0].number), lambda: "stopping the restore")
+        else:
+            restored_bytes = await _restore(context, request, pairs)
+    if added := [each for each in find_volumes(array, request.name) if each not in volumes]:
+        notes.append(f"the snapshot does not include {', '.join(added)}, which kept the present data")
+    return RestoreResult(
+        **asdict(describe_snapshot(array, array.snapshots.list_records(number=records[0].number) or records)),
+        notes=tuple(notes),
+        is_aborted=request.abort,
+        restored_bytes=restored_bytes,
+        pairs={each.replica.identity.name: each.replica.state_label for each in pairs.controls},
+        wwids=_read_wwids(context, volumes),
+        old_wwids=old_wwids,
+    )
+
+
+def _read_wwids(context: Context, names: Sequence[str]) -> dict[str, str]:
+    volumes = context.array.volumes
+    return {name: volumes[name].unit.identity.linux_wwid for name in names if name in volumes}
+
+
+def _plan_abort(
+    context: Context, request: RestoreRequest, records: Sequence[SnapshotRecord], pairs: RestoredPairs
+) -> Plan:
+    label = f"snapshot {request.snapshot} of {request.name}"
+    if request.keep_wwid:
+        raise UserError("--keep-wwid does not apply to --abort", fix="omit it")
+    if records[0].number not in context.array.restores.running and not any(each.restore for each in records):
+        raise UserError(f"{label} is not being restored", fix="see pairvol snapshot list")
+    pairs.check_peer_usable()
+    return Plan((f"abort the restore of {label}",), list_abort_losses(context.array, records))
+
+
+async def _plan_restore(
+    context: Context, request: RestoreRequest, records: Sequence[SnapshotRecord], pairs: RestoredPairs
+) -> Plan:
+    array, label = context.array, f"snapshot {request.snapshot} of {request.name}"
+    if records[0].number in array.restores.running:
+        return Plan((f"wait for the running restore of {label}",))
+    array.restores.check_snapshot(records)
+    if records[0].state is SnapshotState.RESTORING:
+        return Plan((f"continue the restore of {label}",))
+    pairs.check_usable()
+    await check_disks_respond(array, (each.volume for each in records))
+    sizes = {each.volume: await array.snapshots.measure_restore(each) for each in records}
+    changed_bytes = sum(each.changed_bytes for each in sizes.values())
+    amount = f" ({format_bytes(changed_bytes) if changed_bytes else 'none so far'})"
+    return await plan_rollback(context, label, sizes, pairs, amount, keeps_wwids=request.keep_wwid)
+
+
+async def plan_rollback(
+    context: Context,
+    label: str,
+    sizes: Mapping[str, RestoreSize],
+    pairs: RestoredPairs,
+    amount: str = "",
+    *,
+    keeps_wwids: bool = False,
+) -> Plan:
+    """Plan to return the volumes in ``sizes`` to the state ``label``. ``amount`` describes the lost writes."""
+    hosts, peer = _find_hosts(context, list(sizes)), await _query_peer(context, pairs, sizes)
+    array, names = context.array, ", ".join(sizes)
+    rescan = "" if keeps_wwids else ", and the WWIDs change, so hosts must add the disks again"
+    actions = [f"restore {names} to {label}", f"{'keep the' if keeps_wwids else 'assign new'} WWIDs"]
+    if pairs.controls:
+        actions.append(f"split and resync {', '.join(each.replica.identity.name for each in pairs.controls)}")
+    losses = [Loss(LossKind.DATA, f"all writes to {names} since {label} are lost{amount}{rescan}")]
+    logged_in = hosts.logged_in + (peer.hosts.logged_in if peer else ())
+    if keeps_wwids:
+        _require_none(logged_in)
+    users = [*logged_in, *hosts.disconnected, *(peer.hosts.disconnected if peer else ())]
+    if peer is None:
+        users.insert(0, f"any at {array.config.peer_site_name}, which is not reachable")
+    if users:
+        effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until they rescan"
+        losses.append(Loss(LossKind.HOST_DISK, f"these hosts {effect}: {_format_hosts(users)}"))
+    needs = {name: _count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
+    return Plan(tuple(actions), tuple(losses), await list_space_needs(context, needs) + (peer.space if peer else ()))
+
+
+def _count_growth(volume: ServedVolume, size: RestoreSize) -> int:
+    return size.growth_bytes if volume.config.thin and volume.backend.regular_file is not None else 0
+
+
+async def _query_peer(context: Context, pairs: RestoredPairs, sizes: Mapping[str, RestoreSize]) -> _PeerEffects | None:
+    """Return the effects of the restore of the volumes in ``sizes`` at the peer, or None if they are unknown."""
+    replicas = [each.replica for each in pairs.paired]
+    if not replicas:
+        return _PeerEffects(_Hosts(), ())
+    with suppress(PeerUnavailable):
+        if all(each.is_connected for each in replicas):
+            by_pair = {each.identity.name: sizes[each.identity.volume_name] for each in replicas}
+            return await context.peer.run(_find_peer_effects, _PairsRequest(by_pair))
+    return None
+
+
+@step("snapshot.restore-effects", is_read_only=True)
+async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerEffects:
+    """Return the hosts of the pairs, and the space for their resync. Only a resync image may be dropped for space.
+
+    A hung disk needs no space, because it gets no resync until it is repaired.
+    """
+    array, needs = context.array, {}
+    for pair in array.config.pairs:
+        if (size := request.sizes.get(pair.name)) is not None:
+            kinds = {each.kind for each in array.snapshots.list_records(volume=pair.volume) if not each.problem}
+            copied_bytes = size.overwritten_bytes if any(not kind.is_temporary for kind in kinds) else 0
+            needs[pair.volume] = _count_growth(array.volumes.require(pair.volume), size) + copied_bytes
+    space: tuple[SpaceNeed, ...] = ()
+    with suppress(StoreUnresponsive):
+        await check_disks_respond(array, needs)
+        space = await list_space_needs(context, needs) if is_link_trusted(array) else ()  # the needs reveal paths
+    return _PeerEffects(_find_hosts(context, list(needs)), space)
+
+
+def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:
+    """Return this site's hosts of ``volumes``. A session that only may see one of them counts too."""
+    array = context.array
+    units = [array.volumes.require(volume).unit for volume in volumes]
+    luns = {unit.lun for unit in units}
+    nexuses = [each.nexus for each in array.portal.logged_in if each.nexus and each.origin != context.origin]
+    hosts = {each.initiator_name for each in nexuses if not luns.isdisjoint(array.server.visible_units(each))}
+    hosts.update(host for lun in luns for host in array.list_initiators(lun))
+    hosts = {host for host in hosts if not is_shim_name(host)}  # a shim caches no data
+    lost = {each.initiator_name for unit in units for each in array.server.lun_identities.list_lost_users(unit)}
+    return _Hosts(
+        tuple(f"{host} at {context.site}" for host in sorted(hosts - {ADMIN_INITIATOR_NAME})),
+        tuple(f"{host} at {context.site} (disconnected)" for host in sorted(lost - hosts)),
+    )
+
+
+def _format_hosts(hosts: Sequence[str]) -> str:
+    more = f" and {len(hosts) - MAX_NAMED_HOSTS} more" if hosts[MAX_NAMED_HOSTS:] else ""
+    return ", ".join(hosts[:MAX_NAMED_HOSTS]) + more
+
+
+def _require_none(logged_in: Sequence[str]) -> None:
+    if logged_in:
+        raise UserError(
+            f"--keep-wwid: hosts are logged in: {_format_hosts(logged_in)}", fix="log them out, or omit the option"
+        )
+
+
+async def _restore(context: Context, request: RestoreRequest, pairs: RestoredPairs) -> int:
+    """Run the restore until the volumes are ready, and return the number of bytes that it has written."""
+
+    async def check_hosts() -> None:
+        if request.keep_wwid:
+            sizes = dict.fromkeys((each.volume for each in records), RestoreSize())
+            peer = await _query_peer(context, pairs, sizes)
+            _require_none(_find_hosts(context, list(sizes)).logged_in + (peer.hosts.logged_in if peer else ()))
+
+    records = find_snapshot(context.array, request.name, request.snapshot)
+    restore = context.array.restores.start(records, check_hosts, keeps_wwids=request.keep_wwid)
+    await report_while(context, restore.wait(), lambda: _describe_progress(restore))
+    if restore.total_bytes is None:
+        raise UserError(f"{restore.label} was not restored: an earlier restore was ending", fix="repeat the command")
+    return restore.total_bytes
+
+
+def _describe_progress(restore: Restore) -> str:
+    if restore.total_bytes is None:
+        return f"checking {restore.label}"
+    return f"restoring {restore.label}: {format_bytes(restore.done_bytes)} of {format_bytes(restore.total_bytes)}"
+
+
+@asynccontextmanager
+async def _returning_pairs(context: Context, pairs: RestoredPairs, notes: list[str]) -> AsyncIterator[None]:
+    """Return the pairs to their present roles and states after the block. Add the steps that are left to ``notes``."""
+    if not pairs.controls:
+        yield
+        return
+    replicas = {each.replica.identity.name: each.replica for each in pairs.controls}
+    subject = " ".join(sorted(replicas))
+    earlier = context.find_intent(resume_restore, subject) or _Restoration(subject, {}, ())
+    split_epochs = {name: _predict_split(each) for name, each in replicas.items() if each.state is not PairState.PSUS}
+    borrowed = tuple(name for name, each in replicas.items() if _is_passive(each) or name in earlier.borrowed)
+    restoration = _Restoration(subject, earlier.split_epochs | split_epochs, borrowed)
+    async with context.intending(resume_restore, subject, restoration) as running:
+        yield
+        left = await _settle_pairs(context, pairs, restoration)
+        running.is_kept = bool(left)
+        notes += left
+
+
+def _predict_split(replica: Replica) -> int:
+    """Return the epoch in which a restore splits the pair. At an S-VOL, a swap precedes it."""
+    return replica.record.committed.epoch + (1 if replica.role is PairRole.P_VOL else 2)
+
+
+def _is_passive(replica: Replica) -> bool:
+    return replica.role is PairRole.S_VOL and not replica.identity.is_stretched
+
+
+async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Restoration) -> list[str]:
+    """Wait for the resync, and return the borrowed P-VOLs to the peer. Return the steps that are left."""
+    first = pairs.controls[0]
+    peer = context.array.config.peer_site_name
+    name = first.group_name if len(pairs.controls) > 1 else first.replica.identity.name
+    notes = []
+    if await _wait_for_resync(context, pairs):
+        with suppress(UserError):
+            await _return_p_vols(context, restoration)
+            await _wait_for_resync(context, pairs)
+    elif first.replica.is_connected:
+        notes.append(f"{name} is still suspended; see pairvol health")
+    else:
+        notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairvol health")
+    if _list_borrowed(context, restoration):
+        notes.append(f"this site is now the primary; if that lasts, run pairvol pair swap {name} --to {peer}")
+    return notes
+
+
+@intent("snapshot restore")
+async def resume_restore(context: Context, request: _Restoration) -> None:
+    """Undo the split and the swap of a restore that has ended or has not begun. A failover cancels the swap.
+
+    ``target.array.snapshots.restore`` itself continues a restore that has begun to change its volumes.
+    """
+    if request.borrowed and not await _wait_for_peer(context):
+        log.warning("%s: this site stays the primary after the restore, because its peer is away", request.subject)
+        request = replace(request, borrowed=())
+        async with context.intending(resume_restore, request.subject, request) as running:
+            running.is_kept = True
+    controls = _find_controls(context, (*request.split_epochs, *request.borrowed))
+    if any(each.replica.record.committed.superseded or each.replica.record.committed.empty_at for each in controls):
+        return
+    unsettled = []
+    for control in controls:
+        replica = control.replica
+        name = replica.identity.name
+        if context.array.volumes.require(replica.identity.volume_name).unit.is_restoring:
+            raise UserError(f"the restore of {name} has not finished", fix="see pairvol health")
+        if not replica.is_connected:
+            raise UserError(f"{replica.sites.peer} is not connected", fix="see pairvol health")
+        epoch = replica.record.committed.epoch
+        is_own_split = replica.state is PairState.PSUS and epoch == request.split_epochs.get(name)
+        if is_own_split and replica.role is PairRole.P_VOL and replica.record.pending_restore is None:
+            await _change_pair(control, PairRequest(PairVerb.RESYNC, control.serial, epoch))
+        if replica.state in (PairState.COPY, PairState.PSUE) or replica.record.pending_restore or replica.is_in_doubt:
+            unsettled.append(name)
+    if unsettled:
+        raise UserError(f"{', '.join(unsettled)}: not in sync yet", fix="see pairvol health")
+    if all(each.replica.state is PairState.PAIR for each in controls):  # otherwise an operator has split them
+        await _return_p_vols(context, request)
+
+
+async def _wait_for_peer(context: Context) -> bool:
+    """Return False if the link stays down for ``MAX_OUTAGE_SECONDS``."""
+    wait = Wait(context)
+    while context.array.peer is not None and not context.array.peer.link.is_up:
+        if wait.idle_seconds > MAX_OUTAGE_SECONDS:
+            return False
+        await wait.pause(f"waiting for {context.array.config.peer_site_name}")
+    return True
+
+
+def _find_controls(context: Context, names: Iterable[str]) -> list[PairControl]:
+    """Return those of the pairs ``names`` that still exist."""
+    controls = {} if context.array.peer is None else context.array.peer.controls
+    found = (controls[name] for name in dict.fromkeys(names) if name in controls)
+    return [each for each in found if each.replica.role is not PairRole.SMPL]
+
+
+def _list_borrowed(context: Context, restoration: _Restoration) -> list[PairControl]:
+    """Return the borrowed pairs whose P-VOLs are still here. That of a quorum disk stays with a host that wins it."""
+    controls = [each for each in _find_controls(context, restoration.borrowed) if each.replica.role is PairRole.P_VOL]
+    return [] if any(each.replica.quorum_owner for each in controls) else controls
+
+
+async def _return_p_vols(context: Context, restoration: _Restoration) -> None:
+    if borrowed := _list_borrowed(context, restoration):
+        replica = borrowed[0].replica
+        request = _SwapRequest(replica.identity.name, replica.record.committed.epoch)
+        async with context.both_sites() as peer:
+            await peer.run(_take_back, request)
+
+
+async def _change_pair(control: PairControl, request: PairRequest) -> None:
+    try:
+        await control.request(request)
+    except PairRefused as refused:
+        sites = control.replica.sites
+        problem = f"pair {control.replica.identity.name}: {request.verb.describe(sites)} refused"
+        raise UserError(f"{problem}: {refused.describe(sites)}", fix="see pairvol health") from None
+
+
+async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
+    """Report the progress until all pairs are in PAIR, or armed again. Return False if they stay suspended."""
+    replicas = [each.replica for each in pairs.controls]
+
+    def is_settled(replica: Replica) -> bool:
+        is_resynced = replica.record.pending_restore is None and not replica.record.rolled_back
+        return is_resynced and build_pair_status(replica).is_settled
+
+    wait = Wait(context)
+    while not all(map(is_settled, replicas)):
+        is_copying = any(each.state is PairState.COPY for each in replicas)
+        if not is_copying and (wait.idle_seconds > SETTLE_SECONDS or not replicas[0].is_connected):
+            return False
+        left_bytes = sum(build_pair_status(each).differing_bytes for each in replicas)
+        await wait.pause(f"resyncing the pairs: {format_bytes(left_bytes)} left", has_advanced=is_copying)
+    return True
+
+
+@step("snapshot.swap")
+async def _take_back(context: Context, request: _SwapRequest) -> None:
+    """Take back the P-VOLs of the group of a pair, which the peer has needed for a restore."""
+    name, peer = request.pair, context.array.peer
+    if peer is None or (control := peer.controls.get(name)) is None:
+        raise UserError(f"pair {name} is offline", fix="see pairvol health")
+    swap = PairRequest(PairVerb.SWAP_RESYNC, control.serial, request.epoch, no_copy=True, group=True)
+    await _change_pair(control, swap)

@@ -1,0 +1,322 @@
+"""The commands that change and list schedules: ``snapshot schedule``, and all of ``backup`` but the restores. [IO]"""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+
+from msgspec.structs import asdict
+
+from storage_model.backup.periods import format_interval, parse_interval, parse_retention
+from storage_model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from storage_model.errors import UserError
+from storage_model.management.backup import (
+    BACKUP_ADD,
+    BACKUP_LIST,
+    BACKUP_REMOVE,
+    BACKUP_RUN,
+    BACKUP_VAULT,
+    DEFAULT_INTERVAL,
+    SNAPSHOT_SCHEDULE,
+    SNAPSHOT_SCHEDULES,
+    BackupAddRequest,
+    BackupList,
+    BackupListRequest,
+    BackupRequest,
+    ListedPoint,
+    ScheduleKind,
+    ScheduleList,
+    ScheduleRequest,
+    ScheduleResult,
+    VaultRequest,
+    VaultResult,
+)
+from storage_model.management.catalog import BackupSchedule, Schedule, SnapshotSchedule
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.snapshot import SnapshotListRequest
+from storage_model.options.sizes import format_bytes, parse_copy_rate
+from storage_model.options.token import VaultToken
+from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
+from target.array.served_volume import ServedVolume
+from target.array.snapshots.operations import find_volumes
+from target.backup.vault import select_expired
+from target.configuration.volumes import check_name
+from target.management.backup.scheduler import BackupJob, VaultPosition, describe_source, index_members, list_members
+from target.management.backup.transport import VaultClient
+from target.management.backup.vault_service import VaultService
+from target.management.commands.catalog_change import CatalogChange, changing_catalog
+from target.management.commands.snapshots import list_snapshots, report_while
+from target.management.commands.volume.facts import open_volume
+from target.management.execution.context import Context, handles, step
+
+MAX_SCHEDULES = 1024
+
+
+@handles(SNAPSHOT_SCHEDULE)
+async def schedule_snapshots(context: Context, request: ScheduleRequest) -> ScheduleResult:
+    """Add, change or end the snapshot schedule of a volume or group."""
+    name, schedule = check_name(request.name, "NAME"), None
+    async with changing_catalog(context, needs_peer=False) as change:
+        if request.off:
+            if request.every is not None or request.keep is not None:
+                raise UserError("--off takes neither --every nor --keep", fix="omit them")
+            if name not in change.catalog.schedules:
+                raise UserError(f"{name} has no snapshot schedule", fix="pairvol snapshot schedule lists them")
+            await context.present(Plan((f"end the snapshot schedule of {name}, and keep its snapshots",)))
+        else:
+            schedule = _parse_schedule(context, request, change.catalog.schedules.get(name))
+            _check_can_schedule(context, name, change.catalog.schedules)
+            await context.present(await _plan_schedule(context, name, schedule, change.catalog.schedules.get(name)))
+        await change.commit(lambda catalog: catalog.with_schedule(name, schedule))
+    return _describe(change, ScheduleKind.SNAPSHOT, name)
+
+
+def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSchedule | None) -> SnapshotSchedule:
+    keep = (old.keep if old else None) if request.keep is None else request.keep
+    every = (format_interval(old.every_seconds) if old else None) if request.every is None else request.every
+    if every is None or keep is None:
+        raise UserError("a new schedule needs --every and --keep", fix="add both, such as --every 1h --keep 24")
+    if not 1 <= keep <= MAX_RETAINED_SNAPSHOTS:
+        raise UserError(f"--keep {keep} must be 1 to {MAX_RETAINED_SNAPSHOTS}", fix="to end the schedule, use --off")
+    return SnapshotSchedule(context.array.config.serial, parse_interval(every, "--every"), keep)
+
+
+async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old: SnapshotSchedule | None) -> Plan:
+    listed = await list_snapshots.function(context, SnapshotListRequest(name))
+    count = sum((each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value) for each in listed.snapshots)
+    loss = Loss(LossKind.SNAPSHOTS, f"all but the newest {new.keep} scheduled snapshots of {name} are deleted")
+    is_reduced = count > new.keep if old is None else new.keep < old.keep and (count > new.keep or listed.notes)
+    action = f"take a snapshot of {name} every {format_interval(new.every_seconds)}, and keep {new.keep}"
+    return Plan((action,), (loss,) if is_reduced else ())
+
+
+def _check_can_schedule(context: Context, name: str, schedules: Mapping[str, Schedule]) -> list[ServedVolume]:
+    """Return the volumes of ``name``. Raises UserError unless it can join the ``schedules`` of its kind."""
+    array, peer = context.array, context.array.config.peer_site_name
+    find_volumes(array, name)  # for its advice on an unknown name
+    members = list_members(array, name)
+    members[0].config.check_not_in_vault()
+    is_local_volume = array.peer is not None and members[0].pair is None
+    if is_local_volume and name in schedules and schedules[name].site != array.config.serial:
+        raise UserError(f"a volume {name} at {peer} has this schedule", fix="end that schedule first")
+    if len(schedules.keys() | {name}) > MAX_SCHEDULES:
+        raise UserError(f"there are {MAX_SCHEDULES} schedules, which is the limit", fix="put volumes into groups")
+    for other, volumes in index_members(array).items():
+        if other != name and other in schedules and (shared := [each.name for each in volumes if each in members]):
+            raise UserError(f"the schedule of {other} includes volume {shared[0]}", fix="end that schedule first")
+    return members
+
+
+def _describe(change: CatalogChange, kind: ScheduleKind, name: str) -> ScheduleResult:
+    status = next((each for each in change.context.scheduler.update() if (each.kind, each.name) == (kind, name)), None)
+    note = f"{change.absent_site} is not connected, and gets this change when it is"
+    return ScheduleResult(name, status, (note,) if change.absent_site else ())
+
+
+@handles(SNAPSHOT_SCHEDULES)
+async def list_schedules(context: Context, request: Request) -> ScheduleList:
+    return ScheduleList(tuple(each for each in context.scheduler.update() if each.kind is ScheduleKind.SNAPSHOT))
+
+
+@handles(BACKUP_ADD)
+async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleResult:
+    """Start to back up a volume or group, or change the settings of its backup."""
+    name, backups = check_name(request.name, "NAME"), context.catalog.version.catalog.backups
+    backup, old = _parse_backup(context, request, backups.get(name)), backups.get(name)
+    volumes = ", ".join(describe_source(each).name for each in _check_can_schedule(context, name, backups))
+    token, losses = VaultToken.decode(backup.token), list[Loss]()
+    if request.token is not None:
+        with VaultClient(token) as vault:  # without the locks, because the vault may be slow
+            inventory = await vault.call(LIST, ListRequest(name))
+        backup = replace(backup, vault=inventory.site)
+        if _is_own_vault(context, backup.token):
+            text = f"{context.site} is its own vault, so {name} and its backups are lost together"
+            losses.append(Loss(LossKind.REDUNDANCY, text))
+        if inventory.last_site and (old is None or VaultToken.decode(old.token).fingerprint != token.fingerprint):
+            text = f"the recovery points of an earlier {name} from {inventory.last_site} expire as new ones arrive"
+            losses.append(Loss(LossKind.SNAPSHOTS, text))
+    async with changing_catalog(context, needs_peer=False) as change:
+        _check_can_schedule(context, name, change.catalog.backups)
+        action = f"back up {volumes} to {backup.vault} every {format_interval(backup.every_seconds)}"
+        await context.present(Plan((action,), tuple(losses)))
+        await change.commit(lambda catalog: catalog.with_backup(name, backup))
+    return _describe(change, ScheduleKind.BACKUP, name)
+
+
+def _is_own_vault(context: Context, token: str) -> bool:
+    service = context.scheduler.vault_service
+    return service is not None and service.settings.token.fingerprint == VaultToken.decode(token).fingerprint
+
+
+def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedule | None) -> BackupSchedule:
+    if old is None and request.token is None:
+        raise UserError("the vault's token is missing", fix="add it after NAME; pairvol backup vault prints it there")
+    old = old or BackupSchedule("", parse_interval(DEFAULT_INTERVAL, "--every"), "", "")
+    return BackupSchedule(
+        context.array.config.serial,
+        old.every_seconds if request.every is None else parse_interval(request.every, "--every"),
+        old.vault,
+        old.token if request.token is None else VaultToken.decode(request.token).encode(),
+        old.bytes_per_second if request.rate is None else parse_copy_rate(request.rate, "--rate"),
+    )
+
+
+@handles(BACKUP_REMOVE)
+async def remove_backup(context: Context, request: BackupRequest) -> ScheduleResult:
+    """End the backups of a volume or group, or stop expecting them. The recovery points stay."""
+    name, service = check_name(request.name, "NAME"), context.scheduler.vault_service
+    async with changing_catalog(context, needs_peer=False) as change:
+        recovered = [each.name for each in index_members(context.array).get(name, ()) if each.config.needs_backup]
+        if name in change.catalog.backups:
+            loss = Loss(
+                LossKind.REDUNDANCY, f"later writes to {name} do not reach {change.catalog.backups[name].vault}"
+            )
+            await context.present(Plan((f"end the backups of {name}, and keep its recovery points",), (loss,)))
+            await change.commit(lambda catalog: catalog.with_backup(name, None))
+        elif service is not None and name in service.vault.list_points():
+            await context.present(Plan((f"expect no further backups of {name}, and keep its recovery points",)))
+            await service.vault.retire(name)
+        elif recovered:
+            await context.present(Plan((f"stop warning that {name} has no backup",)))
+        else:
+            raise explain_no_backup(context, name, "backup", "see pairvol backup list")
+        for volume in recovered:
+            await open_volume(context, volume).clear_needs_backup()
+    return _describe(change, ScheduleKind.BACKUP, name)
+
+
+@handles(BACKUP_RUN)
+async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
+    """Add a recovery point at the primary site now, and wait for it. The transfer holds no lock."""
+    job, link = _find_job(context, request.name), context.array.peer
+    if job.status.is_active or link is None or link.rpc is None:
+        disputed, plan = job.disputed, await context.run(_plan_run, request)
+        if disputed:
+            text = f"may have taken over {job.name}, so older data may displace its newest point"
+            plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, f"{context.array.config.peer_site_name} {text}"),))
+        await context.present(plan)
+        return await _wait_for_point(context, job, disputed)
+    await context.present(await context.peer.run(_plan_run, request))
+    peer = replace(context.peer, timeout_seconds=None)
+    line = f"{peer.site} is backing up {job.name}; pairvol health shows the progress"
+    return await report_while(context, peer.run(_run, request), lambda: line)
+
+
+def _find_job(context: Context, name: str) -> BackupJob:
+    (scheduler := context.scheduler).update()
+    if (job := scheduler.backups.get(check_name(name, "NAME"))) is None:
+        if scheduler.vault_service is not None and name in scheduler.vault_service.vault.list_points():
+            raise UserError(f"{context.site} only receives the backups of {name}", fix="run the command at the source")
+        raise explain_no_backup(context, name, "backup", f"add one with pairvol backup add {name} TOKEN")
+    return job
+
+
+@step("backup.plan-run", is_read_only=True)
+async def _plan_run(context: Context, request: BackupRequest) -> Plan:
+    if not (job := _find_job(context, request.name)).status.is_active:
+        raise UserError(f"no reachable site is the primary site of {job.name}", fix="see pairvol health")
+    return Plan((f"send the changes of {job.name} from {context.site} to {job.schedule.vault}",))
+
+
+@step("backup.run", needs_lock=False)
+async def _run(context: Context, request: BackupRequest) -> RecoveryPoint:
+    return await _wait_for_point(context, _find_job(context, request.name), None)
+
+
+async def _wait_for_point(context: Context, job: BackupJob, overridden: VaultPosition | None) -> RecoveryPoint:
+    def describe_progress() -> str:
+        if not (status := job.status).total_bytes:
+            return f"waiting for {status.vault}"
+        return f"backing up {job.name}: {format_bytes(status.done_bytes)} of {format_bytes(status.total_bytes)}"
+
+    try:
+        return await report_while(context, job.run_now(overridden), describe_progress)
+    finally:
+        context.scheduler.update()
+
+
+def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> UserError:
+    """Return the error that ``name`` has no ``missing`` object, or else that it is backed up with its group."""
+    members, service = index_members(context.array), context.scheduler.vault_service
+    points = {} if service is None else service.vault.list_points()
+    volumes = {group: [origin.volume for _, origin in each[-1]] for group, each in points.items()}
+    for group in context.catalog.version.catalog.backups:
+        volumes[group] = [each.name for each in members.get(group, ())]
+    for group, names in volumes.items():
+        if group != name and name in names:
+            return UserError(f"volume {name} is backed up with its group {group}", fix=f"give {group} instead")
+    return UserError(f"there is no {missing} of {name[:80]}", fix=fix)
+
+
+def connect(context: Context, name: str | None, token: str | None) -> list[AbstractContextManager[VaultAccess]]:
+    """Return the vault of ``token``, or else that of the backup ``name``, or else all known ones. Raises UserError."""
+    if token is not None:
+        if not context.is_local:  # the token makes the array connect to any address
+            raise UserError("--vault works only on the array's machine", fix="run the command there")
+        return [VaultClient(VaultToken.decode(token))]
+    backups, service = context.catalog.version.catalog.backups, context.scheduler.vault_service
+    sites = {each.token: each.vault for key, each in backups.items() if name not in backups or key == name}
+    own = [] if service is None or name in backups else [nullcontext(service.vault)]
+    if name is not None and not (own or sites):
+        raise UserError(
+            f"there is no backup of {name}",
+            fix=f"add one with pairvol backup add {name} TOKEN, or name the vault of an earlier one with --vault TOKEN",
+        )
+    others = {token: site for token, site in sites.items() if not (own and _is_own_vault(context, token))}
+    return [*own, *(VaultClient(VaultToken.decode(token), site) for token, site in others.items())]
+
+
+@handles(BACKUP_LIST)
+async def list_backups(context: Context, request: BackupListRequest) -> BackupList:
+    """Return the backups with the newest recovery point of each, or one backup with all of its points."""
+    name, errors = request.name and check_name(request.name, "NAME"), list[str]()
+
+    async def list_points(connection: AbstractContextManager[VaultAccess]) -> list[ListedPoint]:
+        try:
+            with connection as vault:
+                found = await vault.call(LIST, ListRequest(name))
+        except UserError as error:
+            errors.append(str(error))
+            return []
+        return [
+            ListedPoint(**asdict(each), vault=found.site, age_seconds=found.now - each.created_at)
+            for each in found.points
+        ]
+
+    lists = await asyncio.gather(*map(list_points, connect(context, name, request.token)))
+    statuses = [each for each in context.scheduler.update() if each.kind is not ScheduleKind.SNAPSHOT]
+    statuses = [each for each in statuses if name in (None, each.name)]
+    if name is not None and not (any(lists) or statuses or errors):
+        raise explain_no_backup(context, name, "recovery point", "omit the name to list all backups")
+    return BackupList(tuple(statuses), tuple(each for points in lists for each in points), tuple(errors))
+
+
+def require_vault(context: Context) -> VaultService:
+    if (service := context.scheduler.vault_service) is None:
+        raise UserError(
+            f"{context.site} is not a vault", fix="run the command at the vault; pairvol init --vault sets one up"
+        )
+    return service
+
+
+@handles(BACKUP_VAULT)
+async def change_vault(context: Context, request: VaultRequest) -> VaultResult:
+    """Return the token and the retention of this vault, after changing either if requested."""
+    service, plan = require_vault(context), Plan()
+    async with context.this_site():
+        settings = service.settings
+        if request.keep is not None:
+            retention, settings = parse_retention(request.keep, "--keep"), replace(settings, keep=request.keep)
+            plan += Plan((f"keep recovery points for {request.keep}",))
+            for name, points in service.vault.list_points().items():
+                if expired := select_expired(points, retention):
+                    text = f"{name} loses {len(expired)} of its {len(points)} recovery points"
+                    plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, text),))
+        if request.rotate:
+            loss = Loss(LossKind.REDUNDANCY, "each backup stops until pairvol backup add gives it the new token")
+            plan, settings = plan + Plan(("replace the token",), (loss,)), settings.with_new_secret()
+        await context.present(plan)
+        if settings != service.settings:
+            await service.change(settings)
+    return VaultResult(str(settings.token.address), settings.keep, settings.token.encode())

@@ -1,0 +1,262 @@
+"""The commands ``snapshot create``, ``list`` and ``delete``. [IO]"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import asdict, replace
+from itertools import groupby
+from typing import TypeVar
+
+from storage_model.errors import UserError
+from storage_model.management.command import ResultT
+from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.snapshot import (
+    SNAPSHOT_CREATE,
+    SNAPSHOT_DELETE,
+    SNAPSHOT_LIST,
+    SnapshotInfo,
+    SnapshotList,
+    SnapshotListRequest,
+    SnapshotRequest,
+    SnapshotResult,
+)
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import SnapshotExported, SnapshotRecord, SnapshotState
+from target.array.array import Array
+from target.array.snapshots.operations import (
+    check_creation,
+    check_deletion,
+    create_snapshot,
+    delete_snapshot,
+    find_volumes,
+)
+from target.array.snapshots.pairs import is_left_behind
+from target.configuration.volumes import check_name, check_snapshot_name
+from target.management.execution.context import PROGRESS_SECONDS, Context, PeerUnavailable, Site, Step, handles, step
+
+MAX_LISTED_SNAPSHOTS = 4096
+"""The limit for one site's list, so that both fit into a reply. All snapshots of a volume always fit."""
+_STATE_PRECEDENCE = (SnapshotState.INVALID, SnapshotState.RESTORING, SnapshotState.CREATING, SnapshotState.VALID)
+
+T = TypeVar("T")
+_RequestT = TypeVar("_RequestT", bound=SnapshotRequest)
+
+
+def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> SnapshotInfo:
+    """Return the description of a snapshot, given its records."""
+    first, states = records[0], {each.state for each in records}
+    problem = next((f"volume {each.source_volume}: {each.problem}" for each in records if each.problem), None)
+    if any(each.is_restore_failed for each in records):
+        problem = f"{problem} (the volumes are half restored)"
+    return SnapshotInfo(
+        site=array.config.site_name,
+        name=first.scope,
+        snapshot=first.name,
+        kind=first.kind.value,
+        created_at=first.created_at,
+        state=next((state.value for state in _STATE_PRECEDENCE if state in states), "deleting"),
+        problem=problem,
+        used_bytes=sum(map(array.snapshots.get_used_bytes, records)),
+        exported_to=next((each.export.host for each in records if each.export), None),
+        volumes=tuple(each.source_volume for each in records),
+    )
+
+
+def list_abort_losses(array: Array, records: Sequence[SnapshotRecord]) -> tuple[Loss, ...]:
+    """Return the losses of giving up the restore of a snapshot."""
+    volumes, peer = [each.volume for each in records], array.config.peer_site_name
+    pairs = array.restores.find_pairs(volumes)
+    paired = [each.replica.identity.volume_name for each in pairs.paired]
+    outcomes = (
+        (paired, f"is replaced with that of {peer}, which lacks any writes since the pairs were last in sync"),
+        ([each for each in volumes if each not in paired], "is served half restored"),
+    )
+    losses = [Loss(LossKind.DATA, f"the data of {', '.join(names)} {text}") for names, text in outcomes if names]
+    return (*losses, *(describe_wwid_loss(each.replica.identity.name) for each in pairs.list_reverted()))
+
+
+def describe_wwid_loss(pair: str) -> Loss:
+    """Return the loss for the hosts of a pair that returns to the older data of the peer."""
+    return Loss(LossKind.HOST_DISK, f"the hosts of pair {pair} get older data, under a new WWID, and must rescan")
+
+
+async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], str]) -> T:
+    """Await ``work``, and meanwhile send the operator the result of ``describe`` at intervals."""
+
+    async def report() -> None:
+        while True:
+            await asyncio.sleep(PROGRESS_SECONDS)
+            context.progress(describe())
+
+    reporting = asyncio.create_task(report())
+    try:
+        return await work
+    finally:
+        reporting.cancel()
+
+
+def name_for_peer(array: Array, name: str) -> str:
+    """Return the name by which the peer knows ``name``. The volumes of a pair may have different names."""
+    volumes = find_volumes(array, name)
+    pair = next((each for each in array.config.pairs if each.volume == name), None)
+    return pair.name if pair is not None and volumes == [name] else name
+
+
+async def execute_at_site(
+    context: Context,
+    request: _RequestT,
+    plan: Step[_RequestT, Plan],
+    work: Step[_RequestT, ResultT],
+    activity: str,
+) -> ResultT:
+    """Present the result of ``plan``, and run ``work``, both at the site of the snapshot."""
+    array, line = context.array, f"{activity} snapshot {request.snapshot} of {request.name}"
+    check_names(request)
+    async with AsyncExitStack() as stack:
+        site: Site = context
+        if request.site is not None and not array.config.is_this_site(request.site):
+            site = await stack.enter_async_context(context.both_sites())
+            name, request = request.name, replace(request, name=name_for_peer(array, request.name))
+            if work is not _create and await has_snapshot(context, name, request.snapshot):
+                await _require_at_peer(context, site, request)
+        await context.present(await site.run(plan, request))
+        return await report_while(context, site.run(work, request), lambda: line)
+
+
+async def has_snapshot(site: Site, name: str, snapshot: str) -> bool:
+    """Return whether ``site`` lists that snapshot of the volume or group ``name``. Raises PeerUnavailable."""
+    try:
+        listed = await site.run(_list, SnapshotListRequest(name))
+    except PeerUnavailable:
+        raise
+    except UserError:  # it has no such volume
+        return False
+    return any(each.snapshot == snapshot for each in listed.snapshots)
+
+
+async def _require_at_peer(context: Context, peer: Site, request: SnapshotRequest) -> None:
+    """Raise UserError if the peer lacks a snapshot that this site has."""
+    if not await has_snapshot(peer, request.name, request.snapshot):
+        raise UserError(
+            f"snapshot {request.snapshot} of {request.name} exists only at {context.site}, not at {request.site}",
+            fix=f"omit --site {request.site}",
+        )
+
+
+def check_names(request: SnapshotRequest) -> None:
+    """Raise UserError if a name in ``request`` is malformed."""
+    check_name(request.name, "NAME")
+    check_snapshot_name(request.snapshot)
+
+
+@handles(SNAPSHOT_CREATE)
+async def create(context: Context, request: SnapshotRequest) -> SnapshotResult:
+    """Take a snapshot at one site."""
+    return await execute_at_site(context, request, _plan_creation, _create, "flushing the volumes for")
+
+
+@step("snapshot.plan-creation", is_read_only=True)
+async def _plan_creation(context: Context, request: SnapshotRequest) -> Plan:
+    volumes = check_creation(context.array, request.name, request.snapshot)
+    await check_disks_respond(context.array, volumes)
+    space = await list_space_needs(context, dict.fromkeys(volumes, REGION_BYTES), leaves_reserve=False)
+    for files in filter(None, (context.array.volumes[volume].side_files for volume in volumes)):
+        await files.check_space(REGION_BYTES)  # concurrent commands would each claim a reserve that is in the plan
+    return Plan((f"create snapshot {request.snapshot} of {', '.join(volumes)} at {context.site}",), space=space)
+
+
+@step("snapshot.create")
+async def _create(context: Context, request: SnapshotRequest) -> SnapshotResult:
+    info = describe_snapshot(context.array, await create_snapshot(context.array, request.name, request.snapshot))
+    replicas = [control.replica for control in context.array.volumes.list_controls(info.volumes)]
+    note = "is suspended, so the snapshot lacks what hosts have written to its primary since"
+    notes = tuple(f"pair {each.identity.name} {note}" for each in replicas if is_left_behind(each))
+    return SnapshotResult(**asdict(info), notes=notes)
+
+
+async def check_disks_respond(array: Array, volumes: Iterable[str]) -> None:
+    """Raise UserError if the disk of one of ``volumes`` hangs. The work on snapshots has no deadline of its own."""
+    for volume in filter(None, map(array.volumes.get, volumes)):
+        await volume.check_responds()
+
+
+async def list_space_needs(
+    context: Context, sizes: Mapping[str, int], *, leaves_reserve: bool = True
+) -> tuple[SpaceNeed, ...]:
+    """Return the needs for ``sizes``, in bytes by volume, beside the volumes' side files. Raises UserError.
+
+    With ``leaves_reserve``, they include the reserve of each file system, without which other snapshots are lost.
+    """
+    needs: dict[int, SpaceNeed] = {}  # by file system
+    for name, size_bytes in sizes.items():
+        if size_bytes and (files := context.array.volumes[name].side_files) is not None:
+            device, reserve_bytes = await files.measure_reserve()
+            reserve_bytes *= leaves_reserve
+            need = needs.get(device) or SpaceNeed(context.site, str(files.directory), reserve_bytes, reserve_bytes)
+            needs[device] = replace(need, size_bytes=need.size_bytes + size_bytes)
+    return tuple(needs.values())
+
+
+@handles(SNAPSHOT_DELETE)
+async def delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
+    """Delete a snapshot at one site, and wait until its space is free."""
+    return await execute_at_site(context, request, _plan_deletion, _delete, "freeing the space of")
+
+
+@step("snapshot.plan-deletion", is_read_only=True)
+async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
+    array, label = context.array, f"snapshot {request.snapshot} of {request.name} at {context.site}"
+    try:
+        records = check_deletion(array, request.name, request.snapshot)
+    except SnapshotExported as error:
+        raise UserError(error.problem, fix=error.fix + (f" --site {request.site}" if request.site else "")) from None
+    losses: tuple[Loss, ...] = ()
+    if any(each.is_restore_failed for each in records):
+        losses = list_abort_losses(array, records)
+    elif all(each.state is SnapshotState.VALID for each in records):
+        losses = (Loss(LossKind.SNAPSHOTS, f"{label} is lost"),)
+    await check_disks_respond(array, (each.volume for each in records))
+    chains = {each.volume: array.volumes[each.volume].filter.chain for each in records if each.volume in array.volumes}
+    sizes = {volume: await chain.measure_merge(records[0].number) for volume, chain in chains.items()}
+    return Plan((f"delete {label}",), losses, await list_space_needs(context, sizes, leaves_reserve=False))
+
+
+@step("snapshot.delete")
+async def _delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
+    records = await delete_snapshot(context.array, request.name, request.snapshot)
+    info = replace(describe_snapshot(context.array, records), state="deleted")
+    is_aborted = any(each.is_restore_failed for each in records)
+    note = "the restore is aborted; restore another snapshot or a backup, or see pairvol health for a pair"
+    return SnapshotResult(**asdict(info), notes=(note,) if is_aborted else ())
+
+
+@handles(SNAPSHOT_LIST)
+async def list_snapshots(context: Context, request: SnapshotListRequest) -> SnapshotList:
+    """Return the snapshots of both sites. A note replaces those of a peer that does not reply."""
+    array, name = context.array, request.name
+    here, there = await context.run(_list, request), SnapshotList((), ())
+    paired = {pair.volume for pair in array.config.pairs}
+    if array.peer is not None and (name is None or not paired.isdisjoint(find_volumes(array, name))):
+        try:
+            there = await context.peer.run(_list, SnapshotListRequest(name and name_for_peer(array, name)))
+        except UserError as error:
+            cause = "it is not reachable; see pairvol health" if isinstance(error, PeerUnavailable) else error
+            there = SnapshotList((), (f"the snapshots of {array.config.peer_site_name} are not listed: {cause}",))
+    snapshots = sorted(here.snapshots + there.snapshots, key=lambda each: each.created_at)
+    return SnapshotList(tuple(snapshots), here.notes + there.notes)
+
+
+@step("snapshot.list", is_read_only=True)
+async def _list(context: Context, request: SnapshotListRequest) -> SnapshotList:
+    array, name = context.array, request.name
+    wanted = None if name is None else set(find_volumes(array, name))
+    by_number = (list(records) for _, records in groupby(array.snapshots.list_records(), lambda each: each.number))
+    found = [
+        records
+        for records in by_number
+        if wanted is None or records[0].scope == name or any(each.volume in wanted for each in records)
+    ]
+    omitted = len(found[MAX_LISTED_SNAPSHOTS:])
+    note = f"the {omitted} newest snapshots of {context.site} are omitted; give the name of a volume"
+    snapshots = tuple(describe_snapshot(array, records) for records in found[:MAX_LISTED_SNAPSHOTS])
+    return SnapshotList(snapshots, (note,) if omitted else ())

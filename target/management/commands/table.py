@@ -1,0 +1,66 @@
+"""The tables of management commands, of the steps that they may run at the peer, and of their intents. [IO]"""
+
+from typing import Any, TypeVar
+
+from target.management.commands import (
+    backup_restore,
+    configuration,
+    exports,
+    grants,
+    hosts,
+    jobs,
+    link,
+    monitoring,
+    other_site,
+    pairs,
+    restore,
+    schedules,
+    site,
+    snapshots,
+    witness,
+)
+from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
+from target.management.execution import context
+from target.management.execution.context import CommandHandler, Intent, Operation, Step
+
+_OperationT = TypeVar("_OperationT", bound=Operation | Intent[Any])
+_MODULES = (
+    accept,
+    add,
+    image_import,
+    backup_restore,
+    configuration,
+    context,
+    exports,
+    facts,
+    grants,
+    grow,
+    hosts,
+    jobs,
+    link,
+    monitoring,
+    other_site,
+    pairs,
+    remove,
+    move,
+    restore,
+    schedules,
+    site,
+    snapshots,
+    witness,
+)
+"""The modules that define functions with ``@handles``, ``@step`` or ``@intent``."""
+
+
+def _collect(kind: type[_OperationT]) -> dict[str, _OperationT]:
+    table: dict[str, _OperationT] = {}
+    for module in _MODULES:
+        for value in vars(module).values():
+            if isinstance(value, kind) and table.setdefault(value.name, value) is not value:
+                raise ValueError(f"{value.name} is defined twice")
+    return table
+
+
+COMMANDS: dict[str, Operation] = _collect(CommandHandler)
+PEER_STEPS: dict[str, Step[Any, Any]] = _collect(Step)
+INTENTS: dict[str, Intent[Any]] = _collect(Intent)

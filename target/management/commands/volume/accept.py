@@ -1,0 +1,167 @@
+"""The command ``volume accept``, which serves an offline volume from the store that it has now. [IO]
+
+The array keeps a volume offline if its store is foreign, or if side files of its snapshots are unavailable, because
+only an operator knows whether the originals will return. This command records that they will not.
+"""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.stores import VOLUME_ACCEPT, AcceptRequest, AcceptResult
+from storage_model.pair.record import with_rolled_back
+from storage_model.pair.request import needs_new_wwid_without
+from storage_model.snapshot import SnapshotRecord
+from target.array.array import Array
+from target.array.backends import check_existing_key
+from target.array.store_identity import ForeignStore
+from target.configuration.config import ArrayConfig
+from target.configuration.pair_parameters import check_backing_store
+from target.configuration.volume_files import base_directory
+from target.configuration.volumes import VolumeConfig
+from target.management.commands.snapshots import describe_wwid_loss
+from target.management.execution.context import Context, handles
+from target.replication.control.store_change import has_own_writes
+from target.replication.replica.replica import Replica
+from target.snapshots.file_store import SnapshotsUnavailable
+from target.volumes.block_device import is_block_device
+from target.volumes.file_opening import probe_file
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
+from target.volumes.volume_identity import generate_volume_id, write_volume_id
+
+
+@handles(VOLUME_ACCEPT)
+async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResult:
+    """Bring the volume online at this site, unless it is."""
+    array, name = context.array, request.name
+    async with context.this_site():
+        volume = next((each for each in context.reloader.config.volumes if each.name == name), None)
+        if volume is None:
+            raise UnknownName(
+                f"{context.site} has no volume {name[:80]!r}{suggest_name(name, context.array.volumes)}", name
+            )
+        doubt = _find_cause(array, name)
+        await context.present(Plan() if doubt is None else await _plan(context, volume, doubt, request.same_data))
+        if doubt is not None:
+            await context.apply({})  # the original may be back, or another disk may have taken the path
+            if (current := _find_cause(array, name)) is not None and current.args == doubt.args:
+                await _resolve(array, volume, current, has_same_data=request.same_data)
+                await context.apply({})
+    problem, served = str(_find_cause(array, name) or ""), array.volumes.get(name)
+    if served is not None and served.control is not None and served.control.replica.is_rolled_back:
+        problem = "its replica needs a resync; see pairvol health"
+    return AcceptResult(name, context.site, array.units[volume.lun].identity.linux_wwid, problem)
+
+
+def _find_cause(array: Array, name: str) -> UserError | None:
+    return next((cause.error for each, cause in array.volumes.offline.volumes.items() if each.name == name), None)
+
+
+def _find_pair(array: Array, volume: VolumeConfig) -> str | None:
+    return next((pair for pair, name in array.volumes.offline.pairs.items() if name == volume.name), None)
+
+
+def find_path(config: ArrayConfig, volume: VolumeConfig) -> Path | None:
+    """Return the absolute path of the volume's file or device, if it has one."""
+    return None if volume.file is None else (base_directory(config) / volume.file).absolute()
+
+
+async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_same_data: bool) -> Plan:
+    array, name, site = context.array, volume.name, context.site
+    if not isinstance(doubt, ForeignStore | SnapshotsUnavailable):
+        raise doubt.within(f"volume {name} is offline for a cause that cannot be accepted")
+    path, pair = find_path(array.config, volume), _find_pair(array, volume)
+    action = f"serve volume {name} at {site} from {path or volume.remote_url}"
+    if isinstance(doubt, SnapshotsUnavailable):
+        if has_same_data:
+            raise UserError(
+                f"--same-data: volume {name} has its own store, and lacks side files", fix="omit the option"
+            )
+        return Plan((action,), tuple(list_snapshot_losses(doubt.records, site)))
+    if has_same_data and (path is None or await access_store(path, partial(is_block_device, path))):
+        raise UserError("--same-data works only for a regular file", fix="omit the option")
+    if has_same_data and doubt.volume_id:
+        raise UserError(
+            f"--same-data: {path} has the ID of another volume, so it is no copy of volume {name}",
+            fix="correct the path, or omit the option",
+        )
+    if path is not None:
+        volume_id, size_bytes = await access_store(path, partial(_probe, volume, path))
+        check_backing_store(context.reloader.config, volume, volume_id, size_bytes, array.metadata.load_known_pairs())
+        await array.storage.served_files.check_not_copy(path, volume_id, name, context.reloader.config.volumes)
+    if has_same_data:
+        risk = Loss(LossKind.DATA, f"the replicas of pair {pair} differ unnoticed if {path} is not an exact copy")
+        return Plan((f"{action}, with its WWID and its snapshots",), (risk,) if pair else ())
+    if pair is None:
+        losses = [Loss(LossKind.HOST_DISK, f"the hosts of volume {name} get other data, under a new WWID")]
+    else:
+        losses = [Loss(LossKind.DATA, f"the next resync of pair {pair} overwrites {path or volume.remote_url}")]
+        losses += list_replica_losses(array, pair, None)
+    return Plan((action,), (*losses, *list_snapshot_losses(array.snapshots.list_records(volume=name), site)))
+
+
+def _probe(volume: VolumeConfig, path: Path) -> tuple[str, int]:
+    """Return the ID and the size in bytes of a store. Blocks; raises UserError unless ``volume`` could open it."""
+    check_existing_key(volume, path)
+    return probe_file(path, volume.size_bytes, volume.block_length, read_only=False, thin=volume.thin, is_served=False)
+
+
+def list_replica_losses(array: Array, pair: str, replica: Replica | None) -> Iterator[Loss]:
+    """Yield the losses if the local ``replica`` of ``pair``, which is None while offline, is discarded."""
+    record = array.metadata.load_pair(pair) if replica is None else replica.record
+    if has_own_writes(record, array.config.serial, replica):
+        peer = array.config.peer_site_name
+        yield Loss(LossKind.DATA, f"pair {pair} loses its only current replica, which has writes that {peer} lacks")
+    if needs_new_wwid_without(record, array.config.serial):
+        yield describe_wwid_loss(pair)
+
+
+def list_snapshot_losses(records: Sequence[SnapshotRecord], site: str) -> Iterator[Loss]:
+    """Yield the losses if the snapshots ``records`` of one volume become invalid."""
+    usable = [each for each in records if each.is_usable]
+    if names := [each.name for each in usable if not each.kind.is_temporary]:
+        yield Loss(LossKind.SNAPSHOTS, f"volume {usable[0].volume} loses its snapshots at {site}: {', '.join(names)}")
+    for each in usable:
+        if each.export is not None:
+            yield Loss(LossKind.HOST_DISK, f"host {each.export.host} loses the export of snapshot {each.name}")
+
+
+async def _resolve(array: Array, volume: VolumeConfig, doubt: UserError, *, has_same_data: bool) -> None:
+    path = find_path(array.config, volume)
+    if isinstance(doubt, SnapshotsUnavailable):
+        await array.snapshots.abandon(doubt.records, f"abandoned, because {doubt.problem}")
+        return
+    assert isinstance(doubt, ForeignStore)
+    if not has_same_data:
+        await adopt_store(array, volume, doubt.volume_id)
+        return
+    assert path is not None
+    await array.storage.closed_volumes.clear({volume.name: doubt.recorded_id})  # a copy has another mtime
+    await access_store(path, partial(write_volume_id, path, doubt.recorded_id), CHANGE_TIMEOUT_SECONDS)
+
+
+async def adopt_store(array: Array, volume: VolumeConfig, volume_id: str) -> None:
+    """Let the offline ``volume`` come online on the store with this ID, or on a file without one if it is "".
+
+    Its snapshots become invalid, and its replica is marked as rolled back. Raises UserError or VolumeError.
+    """
+    metadata, path = array.metadata, find_path(array.config, volume)
+    if not volume_id and path is not None:
+        volume_id = generate_volume_id()
+        await access_store(path, partial(write_volume_id, path, volume_id), CHANGE_TIMEOUT_SECONDS)
+    if (pair := _find_pair(array, volume)) is not None:
+        await metadata.save_pairs({pair: with_rolled_back(metadata.load_pair(pair), metadata.serial)})
+        await renew_wwid(array, pair)
+    records = array.snapshots.list_records(volume=volume.name)
+    await array.snapshots.abandon(records, "the backing store of the volume was replaced")
+    if not array.storage.served_files.has_served(volume_id):  # it may be a copy of another volume
+        await metadata.save_wwid(volume_id, generate_volume_id())
+    await array.storage.served_files.confirm(volume, volume_id)
+
+
+async def renew_wwid(array: Array, pair: str) -> None:
+    """Give the pair's old store a WWID of its own, in case an operator serves it again to recover data."""
+    volume_id = array.metadata.load_known_pairs(pair)[pair].parameters.volume
+    await array.metadata.save_wwid(volume_id, generate_volume_id())

@@ -1,0 +1,739 @@
+"""The command ``volume add``, which creates a local volume, or enters a replicated one into the catalog. [IO]"""
+
+import os
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import asdict
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.health.facts import name_volume
+from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
+from storage_model.options.sizes import format_bytes, format_exact_size
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairRole, PairState
+from target.array.backends import measure_backend
+from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
+from target.configuration.config import ArrayConfig
+from target.configuration.device_profiles.files import SHIPPED, attach_device_profile
+from target.configuration.lun_history import first_free
+from target.configuration.schema import Document, Origin, read_table, write_table
+from target.configuration.volumes import (
+    MAX_LUN,
+    RESTORING,
+    Pending,
+    VolumeConfig,
+    check_name,
+    list_add_options,
+    parse_volume_size,
+)
+from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.volume.facts import (
+    InspectedSite,
+    VolumeFacts,
+    VolumeRequest,
+    describe_lost_registration,
+    inspect_sites,
+    list_dead_hosts,
+    list_replicas,
+    measure_data,
+    open_volume,
+    probe_data,
+    summarize_volume,
+)
+from target.management.execution.context import Context, Wait, require_trusted_link, step
+from target.management.execution.space import list_store_needs, measure_allocation
+from target.management.reconcile.shared_catalog import HOSTS
+from target.management.reconcile.site_volume import probe_file_data
+from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica.replica import Replica
+from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
+from target.volumes.store_access import access_store
+
+WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
+SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
+_EXAMPLE_SIZE = "100G"
+_LINUX_WWID = re.compile(r"3(6[0-9a-f]{31}|[235][0-9a-f]{15})")  # "3", then an NAA designator (SPC-4 7.8.6.6)
+
+
+class _StoreRequest(Request, frozen=True):
+    name: str
+    settings: VolumeSettings
+    file: str | None = None
+
+
+class _FillRequest(Request, frozen=True):
+    """The store ``path``, which is to hold ``size_bytes`` of data."""
+
+    path: str
+    size_bytes: int
+
+
+class _DeadHostsRequest(Request, frozen=True):
+    name: str
+    hosts: tuple[str, ...]
+
+
+class _NewStore(Message, frozen=True):
+    """The store that a site would use for a volume that it does not have. ``path`` may be a URL, or "memory"."""
+
+    path: str
+    has_data: bool
+    allocated_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Addition:
+    """The planned entry of a replicated volume. ``own_store`` has the keys of this site's store, if it was given."""
+
+    entry: VolumeEntry
+    plan: Plan
+    own_store: Document | None
+    wwid: str | None
+    dead_hosts: tuple[str, ...]
+    """The hosts whose registrations the local volumes lose, because a pair cannot inherit them."""
+
+
+async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResult:
+    """Add a volume, or replicate a local one. Return its LUN, WWID and URLs once it is protected."""
+    name, wanted = request.name, await attach_profile(context, request, parse_volume(context, request))
+    settings = parse_settings(context, request, wanted)
+    if settings.mode is Mode.LOCAL:
+        result = await _add_local(context, request, wanted, settings)
+        return replace(result, warning=context.array.volumes.explain_login_keys(wanted))
+    async with changing_catalog(context, needs_peer=True) as change:
+        with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
+            await change.wait_for_removal(name)
+        before = await inspect_sites(change.sites, name)
+        _check_same_options(context, request, wanted)
+        settings = replace(settings, size_bytes=await _find_size(context, request, wanted, before))
+        for site, file in zip(before, (request.file, request.peer_file), strict=True):
+            _check_existing(site, request, settings, file)
+            _check_wwid_unused(site, request)
+        if addition := await plan_addition(change, before, name, settings, (request, wanted)):
+            await context.present(addition.plan)
+            await replicate(change, name, addition)
+        else:
+            await context.present(Plan())
+            await _resume(change, name)
+        after = await inspect_sites(change.sites, name)
+    return await wait_until_protected(context, describe_result(name, before, after))
+
+
+def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
+    """Return the request as a ``[[volumes]]`` section, with a placeholder for a default file. Raises UserError."""
+    options = {key.name: option for option, key in list_add_options().items()}
+    if unknown := request.options.keys() - (options.keys() - asdict(request).keys()):
+        raise UserError(f"volume add has no option {min(unknown)[:40]!r}", fix="see pairvol volume add --help")
+    values: Document = {"name": check_name(request.name, "volume name"), **request.options, "quorum": request.quorum}
+    if request.block != 512:  # a device profile replaces the defaults, but no value that is given
+        values["block"] = request.block
+    if request.full:
+        values["provisioning"] = "full"
+    if request.size is not None:
+        values["size"] = str(parse_volume_size(request.size, "size", "--{key} {value}"))
+    stores = [
+        options[key] for key in ("file", "memory", "nbd", "rbd") if request.options.get(key, asdict(request).get(key))
+    ]
+    is_existing = bool(stores) and stores != ["--memory"]
+    paths = [str(path) for path in (request.file, request.peer_file, values.get("ceph_conf")) if path is not None]
+    for is_invalid, message in (
+        (stores[1:], f"{' and '.join(stores)} are different backing stores; give only one"),
+        (
+            (is_existing or paths) and not context.is_local,
+            "--file, --peer-file, --nbd and --rbd work only on the array's machine; run the command there",
+        ),
+        (not all(map(os.path.isabs, paths)), "--peer-file must be an absolute path"),
+        (
+            values.get("write_protected") and not is_existing,
+            "--write-protected requires --file, --nbd or --rbd; add one, such as --file /srv/disk.img",
+        ),
+        (
+            values.get("memory") and request.size is None,
+            f"--memory requires SIZE; add it after the name, such as {_EXAMPLE_SIZE}",
+        ),
+    ):
+        if is_invalid:
+            raise UserError(message, fix="")
+    if request.file is not None or not stores:
+        values["file"] = request.file or f"{request.name}.img"
+    return read_table(VolumeConfig, values, Origin(option_names=options))
+
+
+def check_fence(fence: str | None, mode: Mode) -> None:
+    """Raise UserError if --fence is given for a mode that has no fence level."""
+    if fence is not None and mode is not Mode.REPLICATED:
+        fix = "give --active-passive as the only mode, or omit --fence"
+        raise UserError(f"--fence {fence} does not apply to {mode} volumes", fix=fix)
+
+
+def choose_default_fence(config: ArrayConfig, settings: VolumeSettings) -> str:
+    """Return the fence level of a volume that becomes replicated without --fence.
+
+    The winner of a quorum disk continues with its own site's replicas of the whole group, so those must have every
+    acknowledged write. A quorum disk therefore gets ``data``, and a volume that joins its group gets the disk's level.
+    """
+    if settings.mode is not Mode.REPLICATED:
+        return "never"
+    if settings.is_quorum:
+        return "data"
+    quorum_disks = {volume.name for volume in config.volumes if volume.quorum}
+    for pair in config.pairs:
+        if pair.group == settings.group and pair.volume in quorum_disks:
+            return pair.fence.name.lower()
+    return "never"
+
+
+async def attach_profile(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeConfig:
+    """Return ``wanted`` with the device profile of ``--emulate``, if any. Raises UserError."""
+    if wanted.emulate is None:
+        return wanted
+    if request.wwid is not None:
+        raise UserError("--wwid and --emulate both determine the WWID", fix="omit one of them")
+    if wanted.emulate not in SHIPPED and not context.is_local:
+        raise UserError("--emulate FILE works only on the array's machine", fix="run the command there")
+    return await access_store(SHIPPED.get(wanted.emulate, Path(wanted.emulate)), partial(attach_device_profile, wanted))
+
+
+def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
+    """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
+    mode, lun, needs_pair = request.mode, request.lun, request.group or request.peer_file
+    check_fence(request.fence, mode)
+    for is_invalid, message in (
+        (
+            request.quorum and context.array.peer is None,
+            "--quorum requires two sites; add the second with the pairvol join command that pairvol site token prints,"
+            " or omit the option",
+        ),
+        (
+            mode is Mode.LOCAL and needs_pair,
+            "--group and --peer-file require --active-active or --active-passive; add one",
+        ),
+        (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
+        (
+            request.wwid is not None and request.file is None,
+            "--wwid requires --file, which has the disk's data; add it, such as --file /srv/disk.img",
+        ),
+        (
+            request.wwid is not None and not _LINUX_WWID.fullmatch(request.wwid),
+            "--wwid must be 3 and then the 32 or 16 hexadecimal digits of an NAA identifier, as multipath -ll shows it",
+        ),
+    ):
+        if is_invalid:
+            raise UserError(message, fix="")
+    if request.quorum and wanted.online_pairing_obstacle:
+        problem = f"volume {request.name} cannot be a quorum disk: it {wanted.online_pairing_obstacle}"
+        raise UserError(problem, fix="omit that option, or --quorum")
+    if mode is not Mode.LOCAL and wanted.online_pairing_obstacle:
+        problem = f"volume {request.name} cannot be replicated: it {wanted.online_pairing_obstacle}"
+        raise UserError(problem, fix="omit that option, or add it with --local")
+    group = (
+        "" if mode is Mode.LOCAL else check_name(request.name if request.group is None else request.group, "--group")
+    )
+    geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
+    settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group)
+    return replace(settings, fence=request.fence or choose_default_fence(context.reloader.config, settings))
+
+
+async def _find_size(
+    context: Context, request: VolumeAddRequest, wanted: VolumeConfig, sites: Sequence[InspectedSite]
+) -> int:
+    """Return the requested size in bytes, or else that of the existing volume or store. Raises UserError.
+
+    It is 0 for a new local volume on a server, which may accept only one connection, as qemu-nbd does by default.
+    """
+    if wanted.size_bytes is not None:
+        return wanted.size_bytes
+    if sites[0].facts.volume is None and (request.file or wanted.remote_url):
+        is_needed = request.file or request.mode is not Mode.LOCAL
+        return await measure_backend(wanted, context.array.config) if is_needed else 0
+    for _, volume in list_replicas(sites):
+        return volume.settings.size_bytes
+    fix = f"give it after the name, such as {_EXAMPLE_SIZE}, or name an existing store with --file, --nbd or --rbd"
+    raise UserError(f"the size of volume {request.name} is missing", fix=fix)
+
+
+def _check_same_options(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> None:
+    """Raise UserError if this site has the volume, but without one of the requested ``options``."""
+    if (config := open_volume(context, request.name).config) is None:
+        return
+    for option, key in list_add_options().items():
+        compared = "device_profile" if key.name == "emulate" else key.attribute  # the volume has a copy of the file
+        if key.name in request.options and getattr(config, compared) != getattr(wanted, compared):
+            value = getattr(wanted, key.attribute)
+            argument = option if value is True else f"{option} {value}"
+            raise UserError(
+                f"volume {request.name} exists at {context.site} without {argument}",
+                fix="repeat the original options, or choose another name",
+            )
+
+
+def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: VolumeSettings, file: str | None) -> None:
+    """Raise UserError if the volume exists, and the request neither repeats its creation nor replicates it."""
+    if (volume := site.facts.volume) is None:
+        return
+    name, where = request.name, f"volume {request.name} exists at {site.facts.name}"
+    if volume.is_offline:
+        raise UserError(f"{where}, but is offline", fix="see pairvol health")
+    if volume.pending in RESTORING:
+        raise UserError(f"{where}, and is being restored", fix="see pairvol job list")
+    found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
+    wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
+    wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
+    wanted["fence"] = request.fence  # the default changes if a quorum disk joins the group
+    wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
+    for key, value in found.items():
+        if wanted[key] in (None, value) or (key in ("mode", "group", "fence") and not volume.has_pair):
+            continue
+        fix = "repeat the original options"
+        if key == "size" and settings.size_bytes > volume.settings.size_bytes:
+            fix = f"run pairvol volume grow {name} {format_exact_size(settings.size_bytes)}"
+        elif key in ("mode", "group", "fence"):
+            fix = "change that with pairvol volume set"
+        raise UserError(f"{where} with {key} {value}, not {wanted[key]}", fix=f"{fix}, or choose another name")
+
+
+def _check_wwid_unused(site: InspectedSite, request: VolumeAddRequest) -> None:
+    if (owner := site.facts.volumes_by_wwid.get(request.wwid or "", request.name)) != request.name:
+        raise UserError(f"--wwid {request.wwid} belongs to volume {owner} at {site.facts.name}", fix="omit the option")
+
+
+async def _import_wwid(context: Context, name: str, wwid: str | None) -> None:
+    """Give a volume that is still pending and unpaired the WWID of ``--wwid``, if any."""
+    served = context.array.volumes.get(name)
+    if wwid is not None and served is not None and served.unit.identity.linux_wwid != wwid:
+        await served.set_wwid(IMPORTED_WWID_PREFIX + wwid.removeprefix("3"))
+
+
+@step("volume.choose-store", is_read_only=True)
+async def choose_store(context: Context, request: _StoreRequest) -> _NewStore:
+    """Return the store for a volume that this site does not have. Raises UserError if the volume cannot be added."""
+    if request.file is not None and not context.is_local:
+        require_trusted_link(context.array)  # the answer reveals files
+    path = await open_volume(context, request.name).choose_file(
+        request.settings, request.file, is_trusted=context.is_local
+    )
+    return await _examine_file(path, request.settings)
+
+
+async def _examine_file(path: Path, settings: VolumeSettings) -> _NewStore:
+    return _NewStore(str(path), await probe_file_data(path, settings.block), await measure_allocation(path))
+
+
+async def _choose_own_store(
+    context: Context, request: VolumeAddRequest, wanted: VolumeConfig, settings: VolumeSettings
+) -> tuple[_NewStore, Document]:
+    """Return the store of a new volume at this site, and its keys for ``VolumeDropIn.create``. Raises UserError."""
+    keys = {name: value for name, value in write_table(wanted).items() if name in request.options}
+    if wanted.file is None:  # a server's store is assumed to have data, so that no initial copy overwrites it
+        return _NewStore(wanted.remote_url or "memory", not wanted.memory, 0), keys
+    path = await open_volume(context, request.name).choose_file(
+        settings, request.file, is_trusted=context.is_local, is_read_only=wanted.write_protected
+    )
+    return await _examine_file(path, settings), keys | {"file": str(path)}
+
+
+@step("volume.plan-space", is_read_only=True)
+async def plan_space(context: Context, request: _FillRequest) -> Plan:
+    if not context.is_local:
+        require_trusted_link(context.array)  # the answer reveals files
+    return Plan(space=await list_store_needs(context.array, Path(request.path), request.size_bytes))
+
+
+def _plan_store(site: InspectedSite, store: _NewStore, settings: VolumeSettings) -> Plan:
+    where, size = site.facts.name, f" of {format_bytes(settings.size_bytes)}" if settings.size_bytes else ""
+    source = f"with the data in {store.path}" if store.has_data else f"in {store.path}"
+    return Plan((f"add a volume{size} as LUN {settings.lun} at {where}, {source}",))
+
+
+async def _plan_filling(site: InspectedSite, path: str, settings: VolumeSettings, data_bytes: int) -> Plan:
+    """Return the space that the store ``path`` needs if the volume has ``data_bytes`` of data."""
+    size_bytes = data_bytes if settings.is_thin else settings.size_bytes
+    is_needed = size_bytes and os.path.isabs(path)  # not for memory or a URL
+    return await site.site.run(plan_space, _FillRequest(path, size_bytes)) if is_needed else Plan()
+
+
+async def plan_new_file(
+    site: InspectedSite, name: str, settings: VolumeSettings, file: str | None, data_bytes: int
+) -> Plan:
+    """Return the space for ``data_bytes`` of a new volume in ``file``, or else in the default file of ``site``."""
+    store = await site.site.run(choose_store, _StoreRequest(name, settings, file))
+    return await _plan_filling(site, store.path, settings, data_bytes)
+
+
+def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str, requested: int | None) -> int:
+    """Return a LUN that no other volume has at any of ``sites``. An existing volume keeps its own if possible."""
+    taken = {entry.settings.lun: f"volume {key}" for key, entry in change.catalog.volumes.items() if key != name}
+    for facts in (site.facts for site in sites):
+        taken |= {lun: f"volume {key} at {facts.name}" for lun, key in facts.volumes_by_lun.items() if key != name}
+    if requested in taken:
+        raise UserError(f"--lun {requested} belongs to {taken[requested]}", fix="omit the option")
+    own = [volume.settings.lun for _, volume in list_replicas(sites)] if requested is None else [requested]
+    avoided = {*taken, *(lun for site in sites for lun in site.facts.avoided_luns)}
+    unknown = first_free(avoided.union(*(site.facts.known_luns for site in sites)), 0, 0)
+    new = unknown if unknown <= HIGHEST_EXPORT_LUN else first_free(avoided, 0, 0)  # Windows scans no higher LUN
+    return next((lun for lun in own if lun not in taken), new)
+
+
+def check_names(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
+    """Raise UserError unless the volume's name and group are unambiguous, and the group has one mode."""
+    config, group = context.reloader.config, settings.group
+    others = [pair for pair in config.pairs if pair.volume != name]
+    if group and any(pair.name == name for pair in others):
+        raise UserError(f"another volume has a pair named {name}", fix="choose a different name")
+    if group != name and any(pair.group == name for pair in others):
+        raise UserError(f"{name} is the name of a group", fix=f"choose a different name, or use --group {name}")
+    is_volume = any(group in site.facts.volumes_by_lun.values() for site in sites)
+    if group != name and is_volume and not any(pair.group == group == pair.volume for pair in others):
+        raise UserError(f"--group {group} is the name of a volume outside that group", fix="choose another group")
+    if any(pair.group == group and pair.is_stretched is not (settings.mode is Mode.STRETCHED) for pair in others):
+        other = Mode.REPLICATED if settings.mode is Mode.STRETCHED else Mode.STRETCHED
+        raise UserError(f"group {group} consists of {other} volumes", fix=f"use {other.option}, or another --group")
+    catalog = context.catalog.version.catalog
+    for table, command in (
+        (catalog.schedules, f"snapshot schedule {name} --off"),
+        (catalog.backups, f"backup remove {name}"),
+    ):
+        if group != name and name in table and group in table:
+            raise UserError(f"both volume {name} and group {group} have a schedule", fix=f"first run pairvol {command}")
+
+
+async def _add_local(
+    context: Context, request: VolumeAddRequest, wanted: VolumeConfig, settings: VolumeSettings
+) -> VolumeResult:
+    """Add a volume at this site only. Its LUN is free at a connected peer too, so that it can be replicated later."""
+    volume = open_volume(context, request.name)
+    async with context.this_site():
+        (here,), others = await inspect_sites([context], volume.name), []
+        with suppress(UserError):
+            others = await inspect_sites([context.peer], volume.name)
+        _check_same_options(context, request, wanted)
+        settings = replace(settings, size_bytes=await _find_size(context, request, wanted, [here]))
+        _check_existing(here, request, settings, request.file)
+        for site in (here, *others):
+            _check_wwid_unused(site, request)
+        if here.facts.volume is not None:
+            is_hidden = here.facts.volume.pending is not None
+            await context.present(Plan((f"show volume {volume.name} to hosts",) if is_hidden else ()))
+        else:
+            change = CatalogChange(context, None)
+            check_not_in_catalog(change, volume.name)
+            check_names(context, [here], volume.name, settings)
+            settings = replace(
+                settings,
+                lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
+            )
+            store, keys = await _choose_own_store(context, request, wanted, settings)
+            exposure = plan_inherited_hosts(change, volume.name, [here], here)
+            space = await _plan_filling(here, store.path, settings, 0)
+            await context.present(
+                _plan_store(here, store, settings)
+                + space
+                + exposure
+                + plan_inherited_backups(context, volume.name, [here])
+            )
+            with context.job.protected():
+                await volume.create(settings, keys, is_hidden=request.wwid is not None)
+        with context.job.protected():
+            await _import_wwid(context, volume.name, request.wwid)
+            await volume.set_pending(None)
+        return describe_result(volume.name, [here], await inspect_sites([context], volume.name))
+
+
+async def choose_local_lun(context: Context, name: str) -> int:
+    """Return a LUN for a new local volume, which is free at a connected peer too."""
+    sites = list(await inspect_sites([context], name))
+    with suppress(UserError):
+        sites += await inspect_sites([context.peer], name)
+    return _choose_lun(CatalogChange(context, None), sites, name, None)
+
+
+def check_not_in_catalog(change: CatalogChange, name: str) -> None:
+    if name in change.catalog.volumes:
+        peer = change.context.array.config.peer_site_name
+        raise UserError(
+            f"an earlier command for volume {name} has not completed at both sites",
+            fix=f"choose another name, or wait until {peer} is connected and pairvol health lists no pending change",
+        )
+
+
+async def plan_addition(
+    change: CatalogChange,
+    sites: Sequence[InspectedSite],
+    name: str,
+    settings: VolumeSettings,
+    command: tuple[VolumeAddRequest, VolumeConfig] | None = None,
+) -> Addition | None:
+    """Plan to replicate the volume ``name``, or return None if its pair exists. Raises UserError.
+
+    ``command`` is the request of ``volume add`` and its parsed form, and None for ``volume set``.
+    """
+    request, own_store = None if command is None else command[0], None
+    context, replicas, known = change.context, list_replicas(sites), change.catalog.volumes.get(name)
+    paired_count = sum(volume.is_paired for _, volume in replicas)
+    if known is not None and known.removal is not None and paired_count < 2:  # too late to cancel the removal
+        check_not_in_catalog(change, name)
+    if paired_count:
+        if known is None and sum(volume.has_pair for _, volume in replicas) < 2:
+            raise UserError(f"only one site has pair {name} in its configuration", fix="see pairvol health")
+        return None
+    check_names(context, sites, name, settings)
+    physical = next((volume.settings.physical for _, volume in replicas), settings.physical)
+    settings = replace(
+        settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical
+    )
+    files = (None, None) if request is None else (request.file, request.peer_file)
+    plan, stores, with_data = Plan(), dict[str, _NewStore](), list[InspectedSite]()
+    replaced, dead_hosts = _find_replaced(replicas), list_dead_hosts(sites, name, replicas)
+    plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
+    for site, file in zip(sites, files, strict=True):
+        if (volume := site.facts.volume) is None:
+            if command is not None and site is sites[0] and (file or command[1].remote_url):
+                store, own_store = await _choose_own_store(context, *command, settings)
+            else:
+                store = await site.site.run(choose_store, _StoreRequest(name, settings, file))
+            stores[site.facts.serial] = store
+            plan += _plan_store(site, store, settings)
+            with_data += [site] if store.has_data else []
+        else:
+            plan += _plan_adoption(site, volume, name, settings)
+            if site is not replaced and await site.site.run(probe_data, VolumeRequest(name)):
+                with_data.append(site)
+    wwid = None if request is None else request.wwid
+    if wwid is not None and sites[0] not in with_data:  # the source gives the pair its WWID
+        with_data.append(sites[0])
+    source = _choose_source(context, sites, with_data, name, settings)
+    imported = stores.get(source.facts.serial)
+    data_bytes = imported.allocated_bytes if imported else await source.site.run(measure_data, VolumeRequest(name))
+    for site in sites:
+        path = stores[site.facts.serial].path if site.facts.volume is None else site.facts.volume.location
+        plan += await _plan_filling(site, path, settings, data_bytes)
+    creation = Creation(
+        source.facts.serial,
+        after_epoch=max(site.facts.epoch for site in sites),
+        is_empty=not (replicas or with_data),
+        should_overwrite=replaced is not None,
+    )
+    (here, peer), peer_file = (site.facts.serial for site in sites), files[1]
+    adopted_at = (*(site.facts.serial for site, _ in replicas), *([here] if own_store else []))
+    entry = VolumeEntry(settings, creation, adopted_at, {peer: peer_file} if peer_file else {})
+    plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
+    if known is None:
+        plan += plan_inherited_hosts(change, name, sites, source)
+        plan += plan_inherited_backups(context, name, sites, settings.group)
+    return Addition(entry, plan, own_store, wwid, dead_hosts)
+
+
+def plan_inherited_hosts(
+    change: CatalogChange, name: str, sites: Sequence[InspectedSite], source: InspectedSite
+) -> Plan:
+    """Return the exposure of the volume of ``source`` to the hosts of other volumes with its name."""
+    hosts = change.catalog.list_volume_hosts(name, [site.facts.serial for site in sites])
+    own = change.catalog.list_volume_hosts(name, [source.facts.serial] if source.facts.volume else [])
+    text = f"gets access to the data of {name}, because it was given another volume with that name"
+    return Plan(losses=tuple(Loss(LossKind.DATA, f"{host} {text}") for host in hosts if host not in own))
+
+
+def plan_inherited_backups(context: Context, name: str, sites: Sequence[InspectedSite], group: str = "") -> Plan:
+    """Return the loss if the volume ``name``, or its ``group``, is new and continues the backup of a removed one."""
+    config, backups = context.reloader.config, context.catalog.version.catalog.backups
+    existing = {each.group for each in config.pairs} | ({name} if list_replicas(sites) else set())
+    losses = (
+        Loss(LossKind.SNAPSHOTS, f"the recovery points of an earlier {each} expire, because its backup continues")
+        for each in sorted({name, group} - existing)
+        if each in backups and (group or backups[each].site == config.serial)
+    )
+    return Plan(losses=tuple(losses))
+
+
+def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> InspectedSite | None:
+    """Return the site of a former S-VOL that may be overwritten, because the other site still has the former P-VOL."""
+    marked = [site for site, volume in replicas if volume.pending is Pending.REPLACE]
+    if len(marked) != 1 or len(replicas) < 2:
+        return None
+    # A source that was replaced or restored since has an earlier epoch.
+    return marked[0] if all(site.facts.epoch >= marked[0].facts.epoch for site, _ in replicas) else None
+
+
+def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings: VolumeSettings) -> Plan:
+    """Plan to make an existing volume a replica. Raises UserError."""
+    where, source = f"volume {name} at {site.facts.name}", site.facts.source
+    if volume.has_pair and not volume.has_managed_pair:
+        raise UserError(f"{where} has a pair in {source}", fix=f"run pairvol cci paircreate {name}")
+    if volume.is_offline:
+        raise UserError(f"{where} is offline", fix="see pairvol health")
+    if volume.pairing_obstacle:
+        problem = f"{where} cannot be replicated: it {volume.pairing_obstacle}"
+        raise UserError(problem, fix="add another volume without that setting, and copy the data at a host")
+    if len({(each.block, each.is_thin, each.is_quorum) for each in (volume.settings, settings)}) > 1:
+        problem = f"{where} has another block size, provisioning or quorum setting"
+        raise UserError(problem, fix=f"if its data is not needed, first run pairvol volume remove {name} there")
+    if volume.pending in RESTORING:
+        raise UserError(f"{where} is being restored", fix="see pairvol job list")
+    if volume.pending is Pending.REMOVE:
+        raise UserError(f"the removal of {where} was interrupted", fix=f"first run pairvol volume remove {name} there")
+    if volume.reserved_by and volume.has_pair:
+        raise UserError(
+            f"{where} is reserved or registered by {', '.join(volume.reserved_by)}", fix="stop the cluster that uses it"
+        )
+    if volume.settings.lun == settings.lun:
+        return Plan()
+    move = f"{where} from LUN {volume.settings.lun} to LUN {settings.lun}"
+    if volume.is_named_by_lun or not volume.is_managed:
+        raise UserError(f"both sites need the same LUN, and {source} names it", fix=f"edit it to move {move}")
+    losses = (Loss(LossKind.HOST_DISK, f"{host} loses {where} until it rescans") for host in volume.used_by)
+    return Plan((f"move {move}",), tuple(losses))
+
+
+def _choose_source(
+    context: Context,
+    sites: Sequence[InspectedSite],
+    with_data: Sequence[InspectedSite],
+    name: str,
+    settings: VolumeSettings,
+) -> InspectedSite:
+    """Choose the P-VOL's site: that of the data, of the hosts, of an existing volume, of the group, or this one."""
+    replicas = list_replicas(site for site in sites if site is not _find_replaced(list_replicas(sites)))
+    if len(with_data) > 1:
+        fix = f"volume remove {name} at the site whose data you do not need"
+        if any(volume.has_pair for _, volume in replicas):  # that would remove both volumes
+            fix = f"cci paircreate {name} --overwrite at the site whose data you want to keep"
+        raise UserError(
+            f"volume {name} has data at both sites, and pairing would overwrite one of them",
+            fix=f"run pairvol {fix}, and then repeat this command",
+        )
+    used = [site for site, volume in replicas if volume.used_by]
+    candidates = with_data or used or [site for site, _ in replicas] or sites
+    group_site = find_group_site(context, sites, name, settings.group)
+    source = next((site for site in candidates if site is group_site), candidates[0])
+    for site, volume in replicas:
+        if site is not source and volume.used_by:
+            raise UserError(
+                f"volume {name} at {site.facts.name} would be overwritten, but {', '.join(volume.used_by)} uses it",
+                fix="log that host out, and repeat this command",
+            )
+    check_group_site(group_site, source, name, settings)
+    return source
+
+
+def find_group_site(context: Context, sites: Sequence[InspectedSite], name: str, group: str) -> InspectedSite | None:
+    """Return the site that has the P-VOLs of the other volumes in ``group``, if there is one."""
+    found = None if context.array.peer is None else context.array.peer.find_group(group)
+    roles = set() if found is None else {each.role for each in found.replicas.members if each.identity.name != name}
+    return sites[PairRole.P_VOL not in roles] if len(roles) == 1 else None
+
+
+def check_group_site(site: InspectedSite | None, source: InspectedSite, name: str, settings: VolumeSettings) -> None:
+    """Raise UserError if a new P-VOL at ``source`` cannot join a group whose P-VOLs are at ``site``."""
+    if site is not None and site is not source and settings.mode is not Mode.STRETCHED:  # that kind follows its group
+        raise UserError(
+            f"volume {name} is at {source.facts.name}, but the primaries of group {settings.group} are at"
+            f" {site.facts.name}",
+            fix=f"choose another --group, or first run pairvol pair takeover {settings.group} at {source.facts.name}",
+        )
+
+
+@step("volume.drop-registrations")
+async def drop_registrations(context: Context, request: _DeadHostsRequest) -> None:
+    if (volume := open_volume(context, request.name)).config is not None:
+        await volume.drop_registrations(request.hosts)
+
+
+async def replicate(change: CatalogChange, name: str, addition: Addition) -> None:
+    """Commit ``addition``, and wait until hosts see the volume. If a site refuses it, take it back."""
+    entry, volume, is_new = addition.entry, open_volume(change.context, name), name not in change.catalog.volumes
+    for site in change.sites if addition.dead_hosts else ():
+        await site.run(drop_registrations, _DeadHostsRequest(name, addition.dead_hosts))
+    with change.context.job.protected():
+        if addition.own_store is not None:  # paths stay out of the catalog, so the reconciler adopts this store
+            await volume.create(entry.settings, addition.own_store, is_hidden=True)
+        await _import_wwid(change.context, name, addition.wwid)
+    is_own_file_new = volume.config is not None and volume.config.pending is Pending.CREATE
+    try:
+        await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name), HOSTS)
+    except Unfinished:
+        raise
+    except UserError:
+        if is_new and (volume.control is None or volume.control.replica.role is PairRole.SMPL):
+            # The cause of the refusal matters more than a failure here, and volume remove undoes the rest.
+            with suppress(UserError), change.context.job.protected():
+                others = (site for site in entry.adopted_at if site != entry.creation.source)
+                hidden_at = next(others) if entry.creation.should_overwrite else ""
+                undoing = Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at)
+                await change.remove_volume(name, replace(entry, removal=undoing))
+                if addition.own_store is not None:
+                    await volume.remove(should_erase=is_own_file_new)
+        raise
+
+
+async def _resume(change: CatalogChange, name: str) -> None:
+    """Wait for the reconcilers of a volume whose pair exists. This cancels a removal that has not deleted the pair."""
+    if (entry := change.catalog.volumes.get(name)) is not None:
+        await change.commit(lambda catalog: catalog.with_volume(name, replace(entry, removal=None)), name_volume(name))
+
+
+def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[InspectedSite]) -> VolumeResult:
+    """Return the result of a command from the state of the sites that it has left. Raises UserError."""
+
+    def extract(sites: Sequence[InspectedSite]) -> list[object]:
+        return [(volume.settings, volume.pending, volume.is_paired) for _, volume in list_replicas(sites)]
+
+    if not (replicas := list_replicas(after)):
+        raise UserError(f"volume {name} has been removed by a reload", fix="see pairvol events")
+    sites = (VolumeAtSite(site.facts.name, each.settings.lun, each.location, each.urls) for site, each in replicas)
+    summary = asdict(summarize_volume(name, replicas[0][1]))
+    return VolumeResult(**summary, is_changed=extract(before) != extract(after), sites=tuple(sites))
+
+
+async def wait_until_protected(context: Context, result: VolumeResult) -> VolumeResult:
+    """Wait for the initial copy and, for a stretched pair, its arbiter. Add the state, and a warning if it stays."""
+    wait = Wait(context)
+    while True:
+        if (control := open_volume(context, result.name).control) is None:
+            raise UserError(
+                f"volume {result.name} has been removed or unpaired by another command",
+                fix="see pairvol events, and repeat the command if necessary",
+            )
+        replica = control.replica
+        warning, patience_seconds = _assess(context, replica)
+        is_copying = replica.state is PairState.COPY and replica.is_connected
+        if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
+            is_protected = replica.protection is Protection.PROTECTED
+            return replace(result, state=control.replica.state_label, is_protected=is_protected, warning=warning)
+        text = f"waiting: {replica.protection.describe(replica.sites.peer)}"
+        if replica.state is not PairState.PAIR:
+            text = build_pair_status(replica).state_name
+        await wait.pause(text, has_advanced=is_copying)
+
+
+def _assess(context: Context, replica: Replica) -> tuple[str, float]:
+    """Return why the pair is not protected yet, or "", and how many seconds it is worth waiting for that to change."""
+    config, protection = context.array.config, replica.protection
+    if not replica.is_connected:
+        return f"not replicated, because {config.peer_site_name} is not connected; see pairvol health", 0.0
+    if replica.state is PairState.SMPL:
+        return "not replicated, because another command has deleted the pair; see pairvol health", 0.0
+    if replica.awaits_arming:
+        return "no host can win the quorum disk, because it is not armed yet; see pairvol health", SETTLE_SECONDS
+    if build_pair_status(replica).is_armed:
+        return "", 0.0
+    if replica.state is PairState.PSUS:
+        return f"not replicated, because the pair is split; run pairvol pair resync {replica.identity.name}", 0.0
+    if replica.state is not PairState.PAIR:
+        return "not replicated, because an error has suspended the pair; see pairvol health", SETTLE_SECONDS
+    if protection in (Protection.PROTECTED, Protection.NONE):
+        return "", 0.0
+    if config.witness is None:
+        return "no automatic failover, because there is no witness; run pairvol witness set TOKEN", 0.0
+    reason = protection.describe(config.peer_site_name, config.site_name)
+    needs_witness = protection in (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER)
+    seconds = WITNESS_SECONDS if needs_witness else SETTLE_SECONDS
+    return f"no automatic failover, because {reason}; see pairvol health", seconds

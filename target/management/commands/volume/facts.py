@@ -1,0 +1,227 @@
+"""The state of a volume at each site, from which the volume commands compute their plans, and ``volume list``. [IO]"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import asdict
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.management.catalog import Mode, VolumeSettings
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind
+from storage_model.management.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
+from storage_model.options.sizes import format_exact_size
+from storage_model.pair.replica_state import DataState
+from storage_model.pair.states import PairRole
+from target.array.portals import list_portals
+from target.configuration.volumes import Pending, check_name
+from target.management.execution.context import Context, Site, handles, step
+from target.management.execution.space import measure_allocation
+from target.management.reconcile.site_volume import VolumeDropIn
+from target.replication.resync.data_scan import has_data
+
+
+class VolumeFacts(Message, frozen=True):
+    """A volume at one site. The size in ``settings`` is the one that hosts see."""
+
+    settings: VolumeSettings
+    location: str
+    wwid: str
+    urls: tuple[str, ...]
+    pending: Pending | None
+    is_offline: bool
+    pair_state: str
+    """The name of the ``PairState``, or "" if the volume has no pair."""
+    role: PairRole
+    is_current: bool
+    """False if the replica lacks writes, or may lack them."""
+    is_managed: bool
+    """True if a drop-in defines the volume, and False if the configuration file or an option does."""
+    has_managed_pair: bool
+    reserved_by: tuple[str, ...]
+    used_by: tuple[str, ...]
+    is_named_by_lun: bool
+    """True if an access rule lists the volume's LUN."""
+    has_snapshots: bool
+    group_snapshots: tuple[str, ...]
+    """The usable snapshots that include other volumes too."""
+    pairing_obstacle: str
+
+    @property
+    def has_pair(self) -> bool:
+        return self.settings.mode is not Mode.LOCAL
+
+    @property
+    def is_paired(self) -> bool:
+        return self.role is not PairRole.SMPL
+
+
+class SiteFacts(Message, frozen=True):
+    """A site, with respect to one volume name. ``source`` is its configuration file."""
+
+    name: str
+    serial: str
+    source: str
+    volume: VolumeFacts | None
+    epoch: int
+    """The committed epoch of the pair of that name, which may have been deleted."""
+    was_removed: bool
+    volumes_by_lun: dict[int, str]
+    avoided_luns: tuple[int, ...]
+    """The LUNs of exports and of recently removed volumes."""
+    known_luns: tuple[int, ...]
+    """The LUNs at which hosts may still have a disk, such as an export that has ended."""
+    volumes_by_wwid: dict[str, str]
+    logged_in: tuple[str, ...]
+
+
+class VolumeRequest(Request, frozen=True):
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class InspectedSite:
+    """A site at which a command can run steps, and its facts."""
+
+    site: Site
+    facts: SiteFacts
+
+
+def open_volume(context: Context, name: str) -> VolumeDropIn:
+    """Return the volume ``name`` of this site, which need not exist. Raises UserError for an invalid name."""
+    return VolumeDropIn(context.array, context.reloader, check_name(name, "volume name"))
+
+
+def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
+    """Collect the state of a configured volume, without any I/O to it."""
+    array, config, own = context.array, context.reloader.config, volume.require()
+    unit, pair, control = array.units[own.lun], config.find_pair(own), volume.control
+    mode = Mode.LOCAL if pair is None else Mode.STRETCHED if pair.is_stretched else Mode.REPLICATED
+    geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.thin, own.quorum
+    records = array.snapshots.list_records(volume=own.name)
+    snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
+    return VolumeFacts(
+        VolumeSettings(*geometry, mode, *(() if pair is None else (pair.group, pair.fence.name.lower()))),
+        location=str(volume.path or own.remote_url or "memory"),
+        wwid=unit.identity.linux_wwid,
+        urls=tuple(f"iscsi://{portal.address}/{config.iqn}/{own.lun}" for portal in list_portals(array)),
+        pending=own.pending,
+        is_offline=own.name not in array.volumes,
+        pair_state="" if control is None else control.status().state_name,
+        role=PairRole.SMPL if control is None else control.replica.role,
+        is_current=control is None or control.replica.current.data is DataState.UP_TO_DATE,
+        is_managed=volume.is_managed,
+        has_managed_pair=volume.has_managed_pair,
+        reserved_by=tuple(volume.list_reserving_hosts()),
+        used_by=tuple(volume.list_users()),
+        is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
+        has_snapshots=bool(snapshots),
+        group_snapshots=tuple(each.name for each in snapshots if array.snapshots.list_records(number=each.number)[1:]),
+        pairing_obstacle=own.online_pairing_obstacle,
+    )
+
+
+def summarize_volume(name: str, facts: VolumeFacts) -> VolumeSummary:
+    settings = facts.settings
+    return VolumeSummary(
+        name=name,
+        size=format_exact_size(settings.size_bytes),
+        size_bytes=settings.size_bytes,
+        block=settings.block,
+        physical=settings.physical,
+        provisioning="thin" if settings.is_thin else "full",
+        quorum=settings.is_quorum,
+        mode=settings.mode,
+        group=settings.group if facts.has_pair else None,
+        fence=settings.fence if facts.has_pair else None,
+        lun=settings.lun,
+        wwid=facts.wwid,
+    )
+
+
+@step("volume.inspect", is_read_only=True)
+async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
+    array, config, history = context.array, context.reloader.config, context.reloader.lun_history
+    volume = open_volume(context, request.name)
+    await array.volumes.measure_new_volume(volume.name)  # volume add ends with this step at each site
+    is_known = volume.config is not None and volume.config.lun in array.units
+    return SiteFacts(
+        context.site,
+        config.serial,
+        config.source,
+        describe_volume(context, volume) if is_known else None,
+        epoch=array.metadata.load_pair(volume.name).committed.epoch,
+        was_removed=any(record.name == volume.name for record in history),
+        volumes_by_lun={each.lun: each.name for each in config.volumes},
+        avoided_luns=(*(record.lun for record in history), *array.volumes.exports.list_luns()),
+        known_luns=tuple(array.server.lun_identities.list_known_luns()),
+        volumes_by_wwid={
+            array.units[each.lun].identity.linux_wwid: each.name for each in config.volumes if each.lun in array.units
+        },
+        logged_in=tuple({each.nexus.initiator_name for each in array.portal.logged_in if each.nexus is not None}),
+    )
+
+
+@step("volume.probe", is_read_only=True)
+async def probe_data(context: Context, request: VolumeRequest) -> bool:
+    """Return whether the online volume has data, by the same test as ``pairvol cci paircreate``."""
+    volume = context.array.volumes[request.name]
+    await volume.check_responds()
+    return await has_data(volume.store)
+
+
+@step("volume.measure-data", is_read_only=True)
+async def measure_data(context: Context, request: VolumeRequest) -> int:
+    """Return the bytes that a thin copy of the volume or pair needs, or 0 if that is unknown."""
+    name = next((pair.volume for pair in context.reloader.config.pairs if pair.name == request.name), request.name)
+    return await measure_allocation(open_volume(context, name).path)
+
+
+async def inspect_sites(sites: Iterable[Site], name: str) -> list[InspectedSite]:
+    return [InspectedSite(site, await site.run(inspect_site, VolumeRequest(name))) for site in sites]
+
+
+def list_replicas(sites: Iterable[InspectedSite]) -> list[tuple[InspectedSite, VolumeFacts]]:
+    """Return the sites that have the volume, each with its state there."""
+    return [(each, each.facts.volume) for each in sites if each.facts.volume is not None]
+
+
+def list_dead_hosts(
+    sites: Sequence[InspectedSite], name: str, replicas: Iterable[tuple[InspectedSite, VolumeFacts]]
+) -> tuple[str, ...]:
+    """Return the hosts that are registered with the volume or reserve it. Raises UserError if one is logged in."""
+    hosts = sorted({host for _, volume in replicas for host in volume.reserved_by})
+    if live := [host for host in hosts if any(host in site.facts.logged_in for site in sites)]:
+        raise UserError(
+            f"volume {name} is reserved or registered by {', '.join(live)}",
+            fix="stop the cluster that uses it, or log that host out",
+        )
+    return tuple(hosts)
+
+
+def describe_lost_registration(name: str, host: str) -> Loss:
+    return Loss(LossKind.HOST_DISK, f"{host}, which is not logged in, loses its registration or reservation on {name}")
+
+
+@handles(VOLUME_LIST)
+async def list_volumes(context: Context, request: Request) -> VolumeListResult:
+    """Return the volumes of this array, in the order of their LUNs."""
+    rows, served = [], context.array.volumes
+    await served.measure_usage()
+    for volume in sorted(context.reloader.config.volumes, key=lambda volume: volume.lun):
+        if volume.lun in context.array.units:  # a reload may be removing it
+            facts = describe_volume(context, open_volume(context, volume.name))
+            row = ListedVolume(
+                **asdict(summarize_volume(volume.name, facts)),
+                file=facts.location,
+                urls=() if volume.backup else facts.urls,
+                pending="" if facts.pending is None else facts.pending.value,
+                is_offline=facts.is_offline,
+                pair_state=facts.pair_state,
+                reserved_by=facts.reserved_by,
+                used_bytes=served.get_used_bytes(volume.name),
+                backup=volume.backup,
+            )
+            rows.append(row)
+    return VolumeListResult(context.site, tuple(rows))

@@ -1,0 +1,235 @@
+"""The command ``volume grow``: enlarge a volume at both sites, and wait until hosts see the new size. [IO]
+
+For a replicated volume, the command only raises the size in the catalog. Each reconciler enlarges its site's store, and
+the pair follows by itself (``target.replication.control.growth``). If the peer is absent, the array that serves
+the volume enlarges the pair alone, and the peer follows when it connects.
+"""
+
+import asyncio
+from collections.abc import Sequence
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.health.facts import name_volume
+from storage_model.management.command import Request
+from storage_model.management.plan import Plan
+from storage_model.management.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
+from storage_model.options.sizes import check_whole_blocks, format_bytes, format_exact_size, parse_size
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_status import StatusFlag
+from target.configuration.pair_parameters import check_sizes
+from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.volume.facts import open_volume
+from target.management.execution.context import Context, Site, Wait, handles, step
+from target.management.execution.space import list_store_needs
+from target.management.reconcile.site_volume import VolumeDropIn
+from target.replication.control.control import PairControl
+from target.replication.control.growth import RETRY_SECONDS
+from target.replication.data_path.status_report import build_pair_status
+
+SUSPENDED_TIMEOUT_SECONDS = 30.0
+"""How long the command waits for the automatic resync of a suspended pair."""
+_NEEDS_OPERATOR = StatusFlag.SPLIT_BRAIN | StatusFlag.ROLLED_BACK | StatusFlag.DISK_FAILED
+
+
+class SizeFacts(Message, frozen=True):
+    """The sizes of a volume at one site, in bytes."""
+
+    site: str
+    name: str
+    location: str
+    served_bytes: int
+    """The capacity that hosts see."""
+    volume_bytes: int
+    """The size of the local volume, which may exceed that of its pair."""
+    backing_bytes: int
+    """The size of the backing store, which may have been enlarged outside the array."""
+    is_extendable: bool
+    """False for a block device, an NBD export, an RBD image and a write-protected file."""
+    copied_bytes: int
+    """The offset up to which this array has copied the added range to the peer."""
+    problem: str
+    is_progressing: bool
+    """True if the pair can grow, or will be able to when its running resync has ended."""
+
+
+class _SizeRequest(Request, frozen=True):
+    """The local volume ``name`` or else the volume of ``pair``, which may have another name at each site."""
+
+    name: str = ""
+    pair: str = ""
+    size_bytes: int = 0
+
+
+@handles(VOLUME_GROW)
+async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGrowResult:
+    """Enlarge a volume to the given size, or else to the size of its backing stores."""
+    wanted = None if request.size is None else parse_size(request.size, "size")
+    volume, absent_site = _require_volume(context, _SizeRequest(request.name)), None
+    if (pair := context.array.config.find_pair(volume.require())) is None:
+        async with context.this_site():
+            before, size_bytes = await _present_plan(context, [context], _SizeRequest(volume.name), wanted)
+            with context.job.protected():
+                await volume.grow(size_bytes)
+    else:
+        async with changing_catalog(context, needs_peer=False) as change:
+            absent_site, by_pair = change.absent_site, _SizeRequest(pair=pair.name)
+            if absent_site:
+                _check_serves_alone(context, volume)
+            before, size_bytes = await _present_plan(context, change.sites, by_pair, wanted, absent_site)
+            await _commit_size(change, pair.name, size_bytes)
+            if absent_site and (control := volume.control) is not None:
+                with context.job.protected():
+                    await control.growth.grow_alone(size_bytes)
+        if not absent_site or context.array.volumes.require(volume.name).unit.volume.size_bytes < size_bytes:
+            await _wait_for_pair(context, volume, pair.name, size_bytes)
+    old_bytes, unit = min(each.served_bytes for each in before), context.array.units[volume.require().lun]
+    sites, new_bytes = tuple(each.site for each in before), unit.volume.size_bytes
+    is_changed, wwid = new_bytes != old_bytes, unit.identity.linux_wwid
+    return VolumeGrowResult(volume.name, sites, old_bytes, new_bytes, is_changed, wwid, absent_site)
+
+
+def _check_serves_alone(context: Context, volume: VolumeDropIn) -> None:
+    control = volume.control
+    if control is not None and control.replica.role is not PairRole.SMPL and not control.growth.can_grow_alone:
+        raise UserError(
+            f"{context.array.config.peer_site_name} is not connected, and {context.site} does not serve volume"
+            f" {volume.name} alone, so nothing was changed",
+            fix="see pairvol health",
+        )
+
+
+async def _present_plan(
+    context: Context, sites: Sequence[Site], request: _SizeRequest, wanted: int | None, absent_site: str | None = None
+) -> tuple[list[SizeFacts], int]:
+    """Check all sites and present the plan. Return their facts, and the new size."""
+    facts = [await site.run(measure, request) for site in sites]
+    size_bytes, plan = _choose_size(facts, wanted), Plan()
+    for site in sites:
+        plan += await site.run(plan_growth, _SizeRequest(request.name, request.pair, size_bytes))
+    if absent_site and size_bytes > facts[0].served_bytes:
+        plan += Plan((f"grow volume {facts[0].name} at {absent_site} when it connects, before its resync",))
+    await context.present(plan)
+    return facts, size_bytes
+
+
+async def _commit_size(change: CatalogChange, pair: str, size_bytes: int) -> None:
+    """Raise the size in the catalog. If a site fails to grow, stop its retries; a store that has grown stays larger."""
+    before = change.catalog.find_size(pair)
+    try:
+        await change.commit(lambda catalog: catalog.with_size(pair, size_bytes), name_volume(pair))
+    except Unfinished:
+        raise
+    except UserError:
+        await change.commit(lambda catalog: catalog.with_size(pair, before))
+        raise
+
+
+def _choose_size(facts: list[SizeFacts], wanted: int | None) -> int:
+    """Return the new size of the volume. Raises UserError if a site cannot have it."""
+    fixed = [each.backing_bytes for each in facts if not each.is_extendable]
+    size_bytes = wanted or min(fixed, default=max(each.backing_bytes for each in facts))
+    for each in facts:
+        if size_bytes < each.served_bytes:
+            raise UserError(
+                f"volume {each.name} has {format_exact_size(each.served_bytes)} at {each.site}, and cannot shrink to"
+                f" {format_exact_size(size_bytes)}",
+                fix="give the new total size, not the amount to add",
+            )
+        if size_bytes > each.backing_bytes and not each.is_extendable:
+            raise UserError(
+                f"{each.location} at {each.site} has only {format_exact_size(each.backing_bytes)}",
+                fix=f"enlarge it to {format_exact_size(size_bytes)} there, and repeat the command",
+            )
+    return size_bytes
+
+
+async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size_bytes: int) -> None:
+    """Wait until both sites serve ``size_bytes``. Raises UserError if the pair cannot grow at present."""
+    name, request, clock = volume.name, _SizeRequest(pair=pair), asyncio.get_running_loop().time
+    wait = Wait(context)
+    retried_at = clock() + 2 * RETRY_SECONDS  # an earlier problem may have been fixed before this command
+    pending = f"volume {name} has grown, but hosts do not see that yet"
+    while True:
+        try:
+            peer = await context.peer.run(measure, request)
+        except UserError as error:
+            raise UserError(f"{pending}: {error}", fix="the growth completes when the link is up") from None
+        local, control = await context.run(measure, request), volume.control
+        if control is None or min(local.served_bytes, peer.served_bytes) >= size_bytes:
+            return
+        if (problem := local.problem or peer.problem) and clock() > retried_at:
+            raise UserError(f"{pending}: {problem}", fix="remove the cause, and repeat the command")
+        is_progressing = local.is_progressing and peer.is_progressing
+        if not is_progressing and wait.idle_seconds > SUSPENDED_TIMEOUT_SECONDS:
+            raise UserError(f"{pending}: pair {pair} grows after its resync", fix="see pairvol health")
+        done = max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
+        copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
+        waiting = f"waiting for the resync of pair {pair}, which is {control.replica.state.label}"
+        await wait.pause(f"{name}: {copying if control.growth.is_possible else waiting}", has_advanced=is_progressing)
+
+
+def _require_volume(context: Context, request: _SizeRequest) -> VolumeDropIn:
+    """Return the volume of ``request``. Raises UserError unless hosts can use it."""
+    pair = next((each for each in context.reloader.config.pairs if each.name == request.pair), None)
+    if request.pair and pair is None:
+        raise UserError(f"pair {request.pair} is not configured at {context.site}", fix="see pairvol health")
+    volume = open_volume(context, request.name if pair is None else pair.volume)
+    volume.require().check_not_in_vault()
+    context.array.volumes.require(volume.name)
+    return volume
+
+
+@step("volume.measure", is_read_only=True)
+async def measure(context: Context, request: _SizeRequest) -> SizeFacts:
+    volume = _require_volume(context, request)
+    store_bytes, is_extendable = await volume.measure_store()
+    served, control = context.array.volumes.require(volume.name), volume.control
+    return SizeFacts(
+        context.site,
+        volume.name,
+        str(volume.path or served.config.remote_url or "memory"),
+        served.unit.volume.size_bytes,
+        served.size_bytes,
+        store_bytes,
+        is_extendable,
+        0 if control is None else control.growth.copied_to,
+        "" if control is None else control.growth.problem,
+        control is not None and (control.growth.is_possible or control.replica.state is PairState.COPY),
+    )
+
+
+@step("volume.plan-growth", is_read_only=True)
+async def plan_growth(context: Context, request: _SizeRequest) -> Plan:
+    """Return this site's part of the plan. Raises UserError unless its volume can have the size."""
+    array, volume, size_bytes = context.array, _require_volume(context, request), request.size_bytes
+    config, facts = volume.require(), await context.run(measure, request)
+    check_whole_blocks(size_bytes, config.block_length, "size")
+    if size_bytes <= facts.volume_bytes:
+        return Plan()
+    if (control := volume.control) is not None and size_bytes > _find_peer_size(control):
+        _check_needs_no_repair(control)
+    sizes = {name: each.size_bytes for name, each in array.volumes.items()}
+    check_sizes(array.config, sizes | {volume.name: size_bytes})
+    plan = Plan((f"grow volume {volume.name} at {context.site} to {format_bytes(size_bytes)}",))
+    if volume.path is None or not facts.is_extendable:
+        return plan
+    await volume.check_file_size(size_bytes)
+    return plan + Plan(space=await list_store_needs(array, volume.path, 0 if config.thin else size_bytes))
+
+
+def _find_peer_size(control: PairControl) -> int:
+    """Return the size of the peer's volume. A repair may need the local one to catch up with it."""
+    advertised = control.pair.handshake.peer_pair
+    return 0 if advertised is None else advertised.size_bytes
+
+
+def _check_needs_no_repair(control: PairControl) -> None:
+    """Raise UserError if the pair cannot grow before an operator has resynced it, or another pair of its group."""
+    for name, replica in control.group.replicas.items():
+        is_suspended = replica.state is PairState.PSUE and not replica.record.committed.empty_at
+        if is_suspended and build_pair_status(replica).flags & _NEEDS_OPERATOR:
+            raise UserError(
+                f"pair {name} is suspended and needs a repair, so nothing was changed",
+                fix="see pairvol health, and repeat the command after the resync",
+            )

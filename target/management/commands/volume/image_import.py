@@ -1,0 +1,147 @@
+"""The handler of ``volume add``. With ``--from``, it first copies a disk image to a new file. [IO]"""
+
+import fcntl
+import os
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.management.catalog import Mode, VolumeSettings
+from storage_model.management.command import DRY_RUN
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
+from storage_model.options.sizes import format_bytes, format_exact_size
+from target.management.commands.snapshots import report_while
+from target.management.commands.volume import add
+from target.management.commands.volume.facts import inspect_sites, open_volume
+from target.management.execution.context import Context, handles
+from target.volumes.disk_image import DiskImage
+from target.volumes.file_system import sync_parent_directory
+from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
+from target.volumes.volume_identity import sidecar_path
+
+_EXCLUDED_KEYS = {"memory", "nbd", "rbd", "encrypted", "write_protected"}
+
+
+@handles(VOLUME_ADD)
+async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> VolumeResult:
+    """Add a volume. If the request has an image, first copy that, without holding a lock."""
+    if request.image is None:
+        return await add.add_volume(context, request)
+    await _check_options(context, request, source := Path(request.image))
+    wanted = await add.attach_profile(context, request, add.parse_volume(context, request))
+    settings = add.parse_settings(context, request, wanted)
+    image = await access_store(source, partial(DiskImage.examine, source))
+    if image.has_references:  # qemu-img opens them even to measure the image
+        text = f"hosts can read any file of this machine that {source} names as a backing file, data file or extent"
+        await context.present(Plan((f"import {source}",), (Loss(LossKind.DATA, text),)))
+    image_bytes, data_bytes = await report_while(context, image.measure(), lambda: f"measuring {source}")
+    settings = replace(settings, size_bytes=_choose_size(settings, source, image_bytes))
+    path = await open_volume(context, request.name).choose_file(settings, request.file, is_trusted=True)
+    if await access_store(source, lambda: source.resolve() == _name_partial(path).resolve()):
+        raise UserError(f"--from {source}: the import needs that name for its copy", fix="rename the image")
+    request = replace(request, image=None, size=str(settings.size_bytes), file=str(path))
+    await context.present(Plan((f"copy {source} to {path}",)) + await _plan(context, request, settings, data_bytes))
+    async with AsyncExitStack() as stack:
+        file = await _open_partial(stack, path, settings)
+        await report_while(context, image.copy_to(file.path), lambda: f"importing {source}: {image.copied_percent}%")
+        await file.close()
+        return await _add_filled_volume(context, path, request)
+
+
+async def _check_options(context: Context, request: VolumeAddRequest, source: Path) -> None:
+    if not (context.is_local and source.is_absolute()):
+        raise UserError("--from works only on the array's machine", fix="run the command there")
+    if excluded := _EXCLUDED_KEYS & request.options.keys():
+        raise UserError(f"--from cannot be combined with --{min(excluded).replace('_', '-')}", fix="omit one of them")
+    if open_volume(context, request.name).config is not None:
+        raise _explain_existing(request.name, context.site)
+    if request.file is not None and await access_store(Path(request.file), partial(os.path.lexists, request.file)):
+        raise UserError(
+            f"--file {request.file} exists, and --from overwrites nothing",
+            fix="name a new file; for a block device, fill it with qemu-img convert -n -O raw, and omit --from",
+        )
+
+
+def _explain_existing(name: str, site: str) -> UserError:
+    return UserError(f"volume {name} exists at {site}, and --from overwrites nothing", fix="choose another name")
+
+
+def _choose_size(settings: VolumeSettings, source: Path, image_bytes: int) -> int:
+    needed_bytes = max(settings.block, image_bytes + -image_bytes % settings.block)
+    if 0 < settings.size_bytes < needed_bytes:
+        fix = f"omit the size, or give at least {format_exact_size(needed_bytes)}"
+        raise UserError(f"{source} does not fit into {format_exact_size(settings.size_bytes)}", fix=fix)
+    return settings.size_bytes or needed_bytes
+
+
+async def _plan(context: Context, request: VolumeAddRequest, settings: VolumeSettings, data_bytes: int) -> Plan:
+    """Return the plan for adding the filled file. Raises the UserError that would otherwise follow the long copy."""
+    name, dry_run = request.name, await add_or_import_volume.execute(context, request.as_json() | {DRY_RUN: True})
+    action = f"add volume {name}: {format_bytes(settings.size_bytes)}, {settings.mode}"
+    sites = await inspect_sites([context] if settings.mode is Mode.LOCAL else [context, context.peer], name)
+    plan = Plan((action,), Plan.from_json(dry_run).losses)
+    for site, file in zip(sites, (request.file, request.peer_file), strict=False):
+        if site.facts.volume is not None:
+            raise _explain_existing(name, site.facts.name)
+        plan += await add.plan_new_file(site, name, settings, file, data_bytes)
+    add.check_group_site(add.find_group_site(context, sites, name, settings.group), sites[0], name, settings)
+    return plan
+
+
+# The new file, which has a temporary name until it is filled
+
+
+def _name_partial(path: Path) -> Path:
+    return path.with_name(f"{path.name}.partial")
+
+
+async def _open_partial(stack: AsyncExitStack, path: Path, settings: VolumeSettings) -> FileVolume:
+    """Open and lock the temporary file for ``path``, and delete it when ``stack`` closes. Raises UserError or OSError.
+
+    It contains zeros, also if a crashed command has left one.
+    """
+
+    def open_file() -> FileVolume:
+        with suppress(FileNotFoundError, BlockingIOError), temporary.open("rb") as old:
+            fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)  # FileVolume.open reports the file of a running command
+            _delete(temporary)
+        return FileVolume.open(temporary, settings.size_bytes, settings.block, create=True, thin=settings.is_thin)
+
+    def discard(file: FileVolume) -> None:
+        file.close_now()
+        _delete(temporary)
+
+    temporary = _name_partial(path)
+    file = await access_store(temporary, open_file, CHANGE_TIMEOUT_SECONDS, discard=FileVolume.close_now)
+    stack.push_async_callback(access_store, temporary, partial(discard, file), CHANGE_TIMEOUT_SECONDS)
+    return file
+
+
+async def _add_filled_volume(context: Context, path: Path, request: VolumeAddRequest) -> VolumeResult:
+    """Rename the closed temporary file to ``path``, and add it as a volume or else delete it. Raises UserError."""
+    with context.job.protected():
+        await access_store(path, partial(_publish, path), CHANGE_TIMEOUT_SECONDS)
+    try:
+        return await add.add_volume(context, request)
+    except UserError:
+        if open_volume(context, request.name).path != path:
+            await access_store(path, partial(_delete, path), CHANGE_TIMEOUT_SECONDS)
+        raise
+
+
+def _publish(path: Path) -> None:
+    with _name_partial(path).open("rb") as file:
+        os.fsync(file.fileno())
+    if os.path.lexists(path):
+        raise UserError(f"{path} was created during the command", fix="repeat the command")
+    _name_partial(path).rename(path)
+    sync_parent_directory(path)
+
+
+def _delete(path: Path) -> None:
+    for each in (sidecar_path(path), path):
+        each.unlink(missing_ok=True)

@@ -1,0 +1,450 @@
+"""The command ``volume move``, which gives one site's replica a new backing store and resyncs it. [IO]
+
+The replica is durably marked as rolled back before its store changes, so it serves no host and is no resync source
+after a crash at any point. The drop-in is written next, and the resync starts last. A stored intent covers all three.
+"""
+
+import asyncio
+import logging
+import os
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.stores import VOLUME_REPLACE, ReplaceRequest, ReplaceResult
+from storage_model.pair.states import PairRole, PairState
+from storage_model.volume import VolumeError
+from target.array.array import Array
+from target.array.backends import BackingStore, is_stalled
+from target.configuration.config import ArrayConfig
+from target.configuration.pairs import PairConfig
+from target.configuration.schema import Document
+from target.configuration.volume_files import base_directory
+from target.configuration.volumes import VolumeConfig
+from target.management.commands.snapshots import list_abort_losses
+from target.management.commands.volume.accept import (
+    adopt_store,
+    find_path,
+    list_replica_losses,
+    list_snapshot_losses,
+    renew_wwid,
+)
+from target.management.commands.volume.facts import VolumeRequest, measure_data
+from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
+from target.management.execution.space import list_store_needs
+from target.management.reconcile.site_volume import probe_file_data
+from target.replication.control.control import PairControl
+from target.replication.control.store_change import (
+    check_settled,
+    find_source_problem,
+    hand_over_p_vol,
+    locked_for_store_change,
+    start_rebuild,
+)
+from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica.replica import Replica
+from target.replication.resync.data_scan import has_data
+from target.volumes.block_device import is_block_device, is_missing_device
+from target.volumes.file_opening import probe_file
+from target.volumes.file_system import sync_parent_directory
+from target.volumes.file_volume import FileVolume
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
+from target.volumes.volume_identity import read_volume_id
+
+MAX_GENERATED_NAMES = 1000
+
+log = logging.getLogger("pairvol.management")
+
+CATCH_UP_SECONDS = 5.0
+SETTLE_SECONDS = 10.0
+"""The time to wait for the start of the copy to show at this site, and for the arbiter after the copy."""
+
+
+class _PairRequest(Request, frozen=True):
+    pair: str
+
+
+class _Order(Request, frozen=True):
+    """The replica of ``pair`` moves to ``file``, or to a new file. ``accepted`` has the confirmed losses."""
+
+    pair: str
+    file: str | None = None
+    accepted: tuple[Loss, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """The planned move of the local replica. ``is_done`` is True if an earlier run has given it the store ``path``."""
+
+    volume: VolumeConfig
+    pair: PairConfig
+    path: Path
+    size_bytes: int
+    plan: Plan
+    is_done: bool = False
+    discards_writes: bool = False
+    """True if the source of the resync lacks data of this replica."""
+
+
+@handles(VOLUME_REPLACE)
+async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceResult:
+    """Replace the store of one replica, and wait for the resync unless ``no_wait`` is set."""
+    config = context.array.config
+    (_, pair), is_here = _find_replica(context.reloader.config, request.name), config.is_this_site(request.site)
+    if request.file is not None and not is_here:
+        raise _refuse_file(config.peer_site_name)
+    async with context.both_sites() as peer:
+        site: Site = context if is_here else peer
+        plan = await site.run(plan_replacement, _Order(pair.name, request.file))
+        await context.present(plan)
+        result = await site.run(replace_store, _Order(pair.name, request.file, plan.losses))
+    context.progress(f"{result.site}: the replica of {result.name} is in {result.file}")
+    control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
+    return replace(result, state=control.replica.state_label)
+
+
+@step("volume.plan-replacement", is_read_only=True)
+async def plan_replacement(context: Context, request: _Order) -> Plan:
+    """Return the effects of :func:`replace_store`. Raises UserError if it cannot succeed."""
+    require_trusted_link(context.array)  # the plan reveals paths
+    return (await _plan_move(context, request)).plan
+
+
+@step("volume.replace")
+async def replace_store(context: Context, request: _Order) -> ReplaceResult:
+    """Change the store of the local replica, unless an earlier run has, and start the resync."""
+    move, config = await _plan_move(context, request), context.reloader.config
+    if loss := _find_unconfirmed_loss(move, request):
+        raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairvol health")
+    volume, path, control = move.volume, move.path, _find_control(context, request.pair)
+    if move.is_done:
+        assert control is not None and volume.file is not None
+        if find_path(config, _find_replica(config, volume.name)[0]) != path:
+            await context.apply(_make_drop_in(context, volume.name, volume.file))
+        if control.replica.is_rolled_back:
+            await context.array.restores.abandon(volume.name)
+            await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
+        return ReplaceResult(volume.name, context.site, str(path), None, False, "")
+    old = volume.remote_url or find_path(config, volume)
+    try:
+        await access_store(path, partial(_create_if_empty, path, move.size_bytes), CHANGE_TIMEOUT_SECONDS)
+    except OSError as error:
+        raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
+    async with context.intending(resume_move, request.pair, replace(request, file=str(path))):
+        await _switch(context, move)
+    return ReplaceResult(volume.name, context.site, str(path), str(old), True, "")
+
+
+@intent("volume move")
+async def resume_move(context: Context, request: _Order) -> None:
+    """Complete a move that has given up the local replica, unless that now has losses that were not confirmed."""
+
+    def has_begun() -> bool:
+        control = _find_control(context, request.pair)
+        return control is not None and control.replica.is_rolled_back
+
+    if not has_begun():
+        return
+    if loss := _find_unconfirmed_loss(await _plan_move(context, request), request):  # without a lock, because it waits
+        log.warning("pair %s: volume move cancelled, because now %s; see pairvol health", request.pair, loss.text)
+        return
+    async with context.both_sites():
+        if has_begun():
+            await context.run(replace_store, request)
+
+
+def _find_unconfirmed_loss(move: _Move, order: _Order) -> Loss | None:
+    """Return a loss that has appeared since the plan. That of redundancy does not count: a resync may have ended."""
+    new = (each for each in move.plan.losses if each not in order.accepted)
+    return next((each for each in new if each.kind is not LossKind.REDUNDANCY), None)
+
+
+@step("volume.check-source", is_read_only=True)
+async def check_source(context: Context, request: _PairRequest) -> str:
+    """Return a defect that an operator can accept in this replica as the source of a rebuild, as a predicate, or "".
+
+    Raises UserError if the replica cannot be the source.
+    """
+    replica = _require_control(context, request.pair).replica
+    if context.array.volumes.require(replica.identity.volume_name).unit.is_restoring:
+        raise UserError(
+            "the only other replica is being restored; nothing was changed", fix="see pairvol snapshot list"
+        )
+    if problem := find_source_problem(replica, accepts_stale=True):
+        raise UserError(f"the only other replica {problem}; nothing was changed", fix="see pairvol health")
+    return find_source_problem(replica, accepts_stale=False)
+
+
+def _refuse_file(site: str) -> UserError:
+    return UserError(f"--file works only on the machine of {site}", fix="run the command there, or omit --file")
+
+
+def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairConfig]:
+    """Return the volume called ``name``, or else that of the pair ``name``, with its pair. Raises UserError."""
+    volumes = {volume.name: volume for volume in config.volumes}
+    pairs = {pair.name: pair for pair in config.pairs} | {pair.volume: pair for pair in config.pairs}
+    if name in pairs:
+        return volumes[pairs[name].volume], pairs[name]
+    if name in volumes:
+        volumes[name].check_not_in_vault()
+        raise UserError(
+            f"volume {name} is not replicated, so it has no second copy to rebuild from",
+            fix=f"replicate it first with pairvol volume set {name} --active-passive",
+        )
+    raise UnknownName(f"{config.site_name} has no volume {name[:80]!r}{suggest_name(name, volumes)}", name)
+
+
+def _find_control(context: Context, pair: str) -> PairControl | None:
+    return None if context.array.peer is None else context.array.peer.controls.get(pair)
+
+
+def _require_control(context: Context, pair: str) -> PairControl:
+    if (control := _find_control(context, pair)) is None:
+        site = context.array.config.site_name
+        raise UserError(f"pair {pair} is offline or missing at {site}", fix="see pairvol health there for the cause")
+    return control
+
+
+# Planning
+
+
+async def _plan_move(context: Context, order: _Order) -> _Move:
+    config, array, site, name = context.reloader.config, context.array, context.site, order.pair
+    if order.file is not None and not context.is_local:
+        raise _refuse_file(site)
+    if (pair := next((each for each in config.pairs if each.name == name), None)) is None:
+        raise UserError(f"pair {name} is not configured", fix="see pairvol volume list")
+    volume = next(each for each in (*array.config.volumes, *config.volumes) if each.name == pair.volume)
+    control, offline = _find_control(context, name), array.units[volume.lun].offline
+    status = control.status() if control is not None else None if offline is None else offline.status
+    if status is None or status.state is PairState.SMPL:
+        raise UserError(
+            f"pair {name} has not been created, so there is no second copy", fix=f"run pairvol cci paircreate {name}"
+        )
+    old, path = find_path(config, volume), None if order.file is None else Path(order.file)
+    size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
+    is_intact = control is not None and await _is_store_intact(array.volumes[volume.name].store)
+    is_done = control is not None and is_intact and await _is_replaced(control.replica, old, path)
+    if is_done and control is not None and old is not None and not control.replica.is_rolled_back:
+        return _Move(volume, pair, old, size_bytes, Plan(), is_done=True)
+    losses = await _list_lost_writes(context, name, must_settle=not is_done)
+    discards_writes, space = bool(losses), list[SpaceNeed]()
+    if is_done:
+        assert control is not None and old is not None
+        path, has_own_data = old, await has_data(control.replica.volume)
+    else:
+        path = path or await _choose_new_file(base_directory(config).absolute(), volume, old, size_bytes)
+        has_own_data = await _is_in_use(path, volume, size_bytes)
+        volume_id = await access_store(path, partial(read_volume_id, path)) or ""
+        await array.storage.served_files.check_not_copy(path, volume_id, volume.name, config.volumes)
+        data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.thin else size_bytes
+        space += await list_store_needs(array, path, data_bytes)
+        losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
+    if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:
+        losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
+    if has_own_data:
+        losses.append(Loss(LossKind.DATA, f"the data in {path} is overwritten"))
+    if is_intact and status.replication_state is PairState.PAIR:
+        losses.append(Loss(LossKind.REDUNDANCY, f"volume {volume.name} has only one replica until the copy has ended"))
+    action = f"copy volume {volume.name} from {config.peer_site_name} to {path} at {site}"
+    if status.is_stretched and status.role is PairRole.P_VOL:
+        action += f", and make {config.peer_site_name} the primary site of group {pair.group}"
+    plan = Plan((action,), tuple(dict.fromkeys(losses)), tuple(space))
+    return _Move(volume, pair, path, size_bytes, plan, is_done, discards_writes)
+
+
+async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -> list[Loss]:
+    """Return the losses if the peer's replica becomes the only one. Raises UserError if it cannot.
+
+    Waits briefly for the automatic resync that follows a restart.
+    """
+    array, peer, wait = context.array, context.array.config.peer_site_name, Wait(context)
+    while True:
+        control = _find_control(context, name)
+        replica = None if control is None else control.replica
+        is_final = replica is None or replica.state is PairState.PSUS or wait.idle_seconds > CATCH_UP_SECONDS
+        try:
+            defect = await context.peer.run(check_source, _PairRequest(name))
+            if replica is not None and must_settle:
+                check_settled(replica)
+        except UserError:
+            if is_final:
+                raise
+        else:
+            losses = list(list_replica_losses(array, name, replica))
+            if defect:
+                losses.append(Loss(LossKind.DATA, f"pair {name} keeps only the replica at {peer}, which {defect}"))
+            if is_final or not losses:
+                return losses
+        await wait.pause(f"waiting for the resync of pair {name}")
+
+
+async def _is_store_intact(store: BackingStore) -> bool:
+    """Return True if ``store`` responds, and is still the one at its path."""
+    if is_stalled(store) or not isinstance(store, FileVolume):
+        return not is_stalled(store)
+    path, volume_id = store.path, store.volume_id
+    with suppress(OSError, UserError):
+        return await access_store(path, lambda: is_block_device(path) or read_volume_id(path) == volume_id)
+    return False
+
+
+async def _is_replaced(replica: Replica, current: Path | None, wanted: Path | None) -> bool:
+    """Return True if the replica's intact store ``current`` is the one that the command would give it."""
+    if current is None or wanted not in (None, current):
+        return False
+    if replica.is_rolled_back:
+        return wanted is not None or not await has_data(replica.volume)
+    if replica.has_lost_writes or replica.identity.serial in replica.record.disk_failed:
+        return False
+    is_generated = re.fullmatch(rf"{re.escape(replica.identity.volume_name)}\.[0-9]+\.img", current.name) is not None
+    return wanted is not None or (is_generated and replica.state in (PairState.COPY, PairState.PAIR))
+
+
+async def _choose_new_file(state_dir: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> Path:
+    """Return an unused path: beside the old file if that is missing, or else in the state directory. Raises UserError.
+
+    An empty file that an interrupted command has left behind is used again.
+    """
+    directory = state_dir
+    with suppress(OSError, StoreUnresponsive):
+        if old is not None and await access_store(old, partial(_is_missing_file, old)):
+            directory = old.parent
+    for number in range(2, MAX_GENERATED_NAMES):
+        path = directory / f"{volume.name}.{number}.img"
+        with suppress(UserError):
+            if path != old and not await _is_in_use(path, volume, size_bytes):
+                return path
+    raise UserError(f"{directory} has no unused name for volume {volume.name}", fix="choose one with --file")
+
+
+def _is_missing_file(path: Path) -> bool:
+    return not os.path.lexists(path) and path.parent.is_dir() and not is_missing_device(path)
+
+
+async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
+    """Return True if ``path`` has data. Raises UserError if it cannot become the volume's store."""
+    probe = partial(probe_file, path, size_bytes, volume.block_length, thin=volume.thin)
+    try:
+        await access_store(path, partial(probe, read_only=False, is_served=False))
+        return await probe_file_data(path, volume.block_length)
+    except (OSError, VolumeError) as error:
+        raise UserError(f"--file {path} cannot be read: {error}", fix="choose another file") from None
+
+
+# Execution
+
+
+def _create_if_empty(path: Path, size_bytes: int) -> None:
+    if is_block_device(path) or (path.exists() and path.stat().st_size):
+        return
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK, 0o600)
+    try:
+        os.ftruncate(descriptor, size_bytes)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+    sync_parent_directory(path)
+
+
+@asynccontextmanager
+async def _hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
+    """Make the hosts of a served volume retry during the block. Raises UserError if their commands do not end."""
+    if (served := array.volumes.get(volume.name)) is None:
+        yield
+        return
+    served.unit.tasks.close()
+    try:
+        if not (served.is_stalled or await served.try_drain() or served.is_stalled):
+            raise UserError(f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command")
+        yield
+    finally:
+        served.unit.tasks.open()
+
+
+async def _swap_store(array: Array, control: PairControl, volume: VolumeConfig, *, force: bool) -> None:
+    """Continue the pair of ``control`` on the store of ``volume``, as a rolled-back replica. Raises UserError.
+
+    The caller holds off the hosts and reloads.
+    """
+
+    @asynccontextmanager
+    async def guard() -> AsyncIterator[None]:
+        await hand_over_p_vol(control)
+        async with locked_for_store_change(control, force=force):
+            await renew_wwid(array, control.replica.identity.name)
+            yield
+
+    assert array.peer is not None
+    await array.volumes.replace_store(volume, guard())
+    array.peer.link.advertise_pairs(())
+    control.group.send_status()
+
+
+def _make_drop_in(context: Context, name: str, file: str) -> dict[str, Document | None]:
+    """Return the volume's drop-in with ``file`` as its backing store. A hand-written volume gets an overlay."""
+    document = context.drop_ins.read(f"volume-{name}") or {}
+    entry = (document.get("volumes") or [{"name": name, "overlay": True}])[0]
+    kept = {key: value for key, value in entry.items() if key not in ("nbd", "rbd", "ceph_conf", "ceph_user")}
+    return {f"volume-{name}": document | {"volumes": [kept | {"file": file}]}}
+
+
+async def _switch(context: Context, move: _Move) -> None:
+    """Move the replica to its new store, persist that, and start the resync. Hosts at this site retry meanwhile."""
+    volume, pair, path, force = move.volume, move.pair, move.path, move.discards_writes
+    array, control = context.array, _find_control(context, pair.name)
+    base = base_directory(array.config).absolute()
+    file = str(path.relative_to(base) if path.is_relative_to(base) else path)
+
+    async def before_reload(config: ArrayConfig) -> None:
+        new = next(each for each in config.volumes if each.name == volume.name)
+        if new.file != file:
+            raise UserError(f"volume {volume.name} is defined by a command-line option", fix="define it in [[volumes]]")
+        if _find_control(context, pair.name) is not control:
+            raise UserError(f"a reload has changed pair {pair.name}", fix="repeat the command")
+        if control is None:
+            probe = partial(probe_file, path, move.size_bytes, new.block_length, thin=new.thin)
+            volume_id, _ = await access_store(path, partial(probe, read_only=True, is_served=False))
+            await adopt_store(array, new, volume_id)
+        else:
+            await _swap_store(array, control, new, force=force)
+
+    async with _hosts_held(array, volume):
+        await context.reloader.apply(_make_drop_in(context, volume.name, file), before_reload)
+        log.warning("volume %s: backing store %s -> %s", volume.name, volume.remote_url or volume.file, file)
+        if (successor := _find_control(context, pair.name)) is None:
+            raise UserError(
+                f"volume {volume.name} has its new file, but stays offline",
+                fix=f"see pairvol health. If another volume of group {pair.group} is lost too, replace that one next",
+            )
+        if control is not None:
+            await array.restores.abandon(volume.name)
+        await start_rebuild(successor, asyncio.sleep, force=force)
+    for name, replica in list(successor.group.replicas.items()) if control is None else ():
+        if replica.is_rolled_back and not await has_data(replica.volume):  # replaced while the group stayed offline
+            await start_rebuild(_require_control(context, name), asyncio.sleep, force=False)
+
+
+async def _wait_for_copy(context: Context, name: str) -> PairControl:
+    """Report the progress of the pair's copy until it has ended. Raises UserError if a fault suspends the pair."""
+    wait = Wait(context)
+    while True:
+        control = _require_control(context, name)
+        status, is_copying = build_pair_status(control.replica), control.replica.state is PairState.COPY
+        if not is_copying:
+            is_done = status.state in (PairState.PAIR, PairState.PSUS)
+            if is_done and not control.replica.record.rolled_back:
+                return control
+            if wait.idle_seconds > SETTLE_SECONDS:
+                if control.replica.state is PairState.PAIR:
+                    return control
+                problem = f"pair {name} was suspended before the copy ended"
+                raise UserError(problem, fix="see pairvol health for the cause")
+        done = f", {status.copy_percent}% done" if is_copying and status.is_progress_known else ""
+        await wait.pause(f"{name}: copying{done}", has_advanced=is_copying)

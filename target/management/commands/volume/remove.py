@@ -1,0 +1,471 @@
+"""The commands ``volume remove`` and ``volume set``, which delete a volume's pair. [IO]
+
+``volume set`` keeps the volume. For another mode, group or fence level, it orders a new pair on the same stores.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
+from storage_model.health.facts import name_volume
+from storage_model.management.catalog import (
+    Catalog,
+    Creation,
+    Mode,
+    Reconfiguration,
+    Removal,
+    VolumeEntry,
+    VolumeSettings,
+)
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.volumes import (
+    VOLUME_REMOVE,
+    VOLUME_SET,
+    RemovedStore,
+    VolumeRemoveRequest,
+    VolumeRemoveResult,
+    VolumeResult,
+    VolumeSetRequest,
+)
+from storage_model.pair.states import PairRole
+from target.configuration.volumes import Pending, check_name
+from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.snapshots import list_space_needs
+from target.management.commands.volume import add
+from target.management.commands.volume.accept import list_snapshot_losses
+from target.management.commands.volume.facts import (
+    InspectedSite,
+    VolumeFacts,
+    VolumeRequest,
+    describe_lost_registration,
+    inspect_sites,
+    list_dead_hosts,
+    list_replicas,
+    open_volume,
+)
+from target.management.execution.context import Context, handles, intent, step
+from target.management.execution.space import measure_allocation
+from target.management.reconcile.shared_catalog import HOSTS
+from target.management.reconcile.site_volume import VolumeDropIn
+from target.replication.resync.data_scan import has_data
+from target.volumes.store_access import StoreUnresponsive
+
+
+class _RemovalRequest(Request, frozen=True):
+    name: str
+    erase: bool = False
+
+
+class _LocalRemoval(Request, frozen=True):
+    name: str
+    should_erase: bool
+    ended_schedules: tuple[str, ...]
+
+
+@handles(VOLUME_REMOVE)
+async def remove_volume(context: Context, request: VolumeRemoveRequest) -> VolumeRemoveResult:
+    """Remove a volume, at both sites if it is replicated. Return what has become of its data at each site."""
+    volume, name = open_volume(context, request.name), request.name
+    is_unpaired = volume.config is not None and context.reloader.config.find_pair(volume.config) is None
+    async with changing_catalog(context, needs_peer=False, is_alone=is_unpaired) as change:
+        sites = await inspect_sites(change.sites, name)
+        own, entry = sites[0].facts.volume, change.catalog.volumes.get(name)
+        is_local = own is not None and not own.has_pair
+        replicas = list_replicas(sites[:1]) if is_local else [each for each in list_replicas(sites) if each[1].has_pair]
+        if not (replicas or entry or sites[0].facts.was_removed):
+            guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
+            raise UnknownName(
+                f"there is no volume {name} at {context.site}{guess or suggest_name(name, context.array.volumes)}", name
+            )
+        await _check_disks(replicas, name)
+        plan, dead_hosts = Plan(), list_dead_hosts(sites, name, replicas)
+        for site, each in replicas:
+            _check_managed(site, each, name, should_erase=request.erase)
+            plan += await _plan_removal(site, each, name, should_erase=request.erase)
+        plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
+        is_replicated = not is_local and bool(replicas or entry)
+        # An absent peer may keep serving the volume, and then still needs its schedules.
+        emptied = () if is_replicated and change.absent_site else _list_emptied_names(change, name, replicas)
+        plan += _plan_schedule_ends(change.catalog, emptied)
+        await context.present(plan + _plan_absent_peer(change, name) if is_replicated else plan)
+        if is_local:
+            await _remove_local(context, volume, _LocalRemoval(name, request.erase, emptied), dead_hosts)
+        elif is_replicated:
+            kept_at = tuple(site.facts.serial for site, each in replicas if not each.is_managed)
+            await _unpair(change, name, replicas, Removal(kept_at, request.erase, dead_hosts, ended_schedules=emptied))
+        if emptied:
+            context.progress(f"the schedules of {', '.join(emptied)} have ended")
+    stores = (
+        RemovedStore(
+            site.facts.name,
+            each.location,
+            request.erase or each.location == "memory",
+            None if each.is_managed else site.facts.source,
+        )
+        for site, each in replicas
+    )
+    return VolumeRemoveResult(name, tuple(stores), change.absent_site if is_replicated else None)
+
+
+def _list_emptied_names(
+    change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeFacts]]
+) -> tuple[str, ...]:
+    """Return the scheduled names, of the volume and its group, that select no volume after its removal."""
+    config, catalog = change.context.reloader.config, change.catalog
+    names = {each for _, volume in replicas if volume.is_managed for each in (name, volume.settings.group)}
+    names -= {name for _, volume in replicas if not volume.is_managed}  # it stays as a local volume
+    names -= {each.name for each in config.volumes if each.name != name}
+    names -= {each for pair in config.pairs if pair.volume != name for each in (pair.name, pair.group)}
+    schedules = (*catalog.schedules.items(), *catalog.backups.items())
+    if not any(volume.has_pair for _, volume in replicas):  # the peer may have a volume of the same name
+        names -= {key for key, each in schedules if each.site != config.serial}
+    return tuple(sorted(names.intersection(key for key, _ in schedules)))
+
+
+def _plan_schedule_ends(catalog: Catalog, names: Sequence[str]) -> Plan:
+    texts = (
+        f"the backups of {each} end, and a restore then needs --vault TOKEN"
+        for each in names
+        if each in catalog.backups
+    )
+    actions = tuple(f"end the schedules of {each}" for each in names)
+    return Plan(actions, tuple(Loss(LossKind.REDUNDANCY, text) for text in texts))
+
+
+def _check_managed(site: InspectedSite, volume: VolumeFacts, name: str, *, should_erase: bool = False) -> None:
+    """Raise UserError unless a command may remove the volume, or at least the pair that a command has given it."""
+    where, source = f"volume {name} at {site.facts.name}", site.facts.source
+    if not (volume.has_managed_pair if volume.has_pair else volume.is_managed) or (
+        should_erase and not volume.is_managed
+    ):
+        first = "delete its pair with pairvol cci pairsplit -S, " if volume.is_paired else ""
+        raise UserError(
+            f"{where} is defined in {source}", fix=f"{first}delete its sections there, and run pairvol config reload"
+        )
+    if volume.is_offline and volume.has_pair:
+        raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairvol health")
+
+
+async def _check_disks(replicas: Sequence[tuple[InspectedSite, VolumeFacts]], name: str) -> None:
+    for site, volume in replicas:
+        if volume.is_paired:
+            await site.site.run(check_disk, VolumeRequest(name))
+
+
+@step("volume.check-disk", is_read_only=True)
+async def check_disk(context: Context, request: VolumeRequest) -> None:
+    """Raise UserError if the replica's disk hangs, because the deletion of its pair would wait for that disk."""
+    array = context.array
+    try:
+        if (volume := array.volumes.get(request.name)) is not None:  # an earlier removal may have hidden it
+            await volume.check_responds()
+    except StoreUnresponsive:
+        command = f"pairvol volume move {request.name} --site {array.config.site or array.config.serial}"
+        is_connected = array.peer is not None and array.peer.rpc is not None
+        raise UserError(
+            f"volume {request.name}: disk I/O is stalled at {context.site}, so its pair cannot be deleted",
+            fix=f"repair the disk, or first run {command}" if is_connected else "see pairvol health",
+        ) from None
+
+
+async def _plan_removal(site: InspectedSite, volume: VolumeFacts, name: str, *, should_erase: bool = False) -> Plan:
+    """Plan to remove the volume from one site. Raises UserError."""
+    where = f"volume {name} at {site.facts.name}"
+    losses = tuple(Loss(LossKind.HOST_DISK, f"{host} loses {where}, which it is using") for host in volume.used_by)
+    if not volume.is_managed:
+        return Plan((f"make {where} a local volume",), losses)
+    if volume.is_named_by_lun:
+        problem = f"{where}: an access rule in {site.facts.source} lists LUN {volume.settings.lun}"
+        raise UserError(problem, fix="delete it from the rule first")
+    losses += await site.site.run(check_removal, _RemovalRequest(name, should_erase))
+    action = "erase" if should_erase else "free its" if volume.location == "memory" else "keep"
+    return Plan((f"remove {where}, and {action} {volume.location}",), losses)
+
+
+@step("volume.check-removal", is_read_only=True)
+async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Loss, ...]:
+    """Return the data, snapshots and exports that the removal loses at this site. Raises UserError."""
+    volume = open_volume(context, request.name)
+    volume.check_snapshots(may_lose=True)
+    if request.erase:
+        await _check_erasable(context, volume)
+    losses = list(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
+    if request.erase and await has_data(context.array.volumes[volume.name].store):
+        losses.append(Loss(LossKind.DATA, f"the data of volume {volume.name} at {context.site} is erased"))
+    if volume.require().memory and context.array.volumes.get_used_bytes(volume.name):
+        losses.append(Loss(LossKind.DATA, f"volume {volume.name} loses its data, which is only in memory"))
+    if _find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
+        text = f"volume {volume.name} loses any writes that {context.site} has acknowledged alone"
+        losses.append(Loss(LossKind.DATA, text))
+    return tuple(losses)
+
+
+def _find_imposed_removal(context: Context, name: str) -> Removal | None:
+    """Return the removal of this site's replica that the peer has ordered alone, if there is one."""
+    entry = context.catalog.version.catalog.volumes.get(name)
+    removal = None if entry is None else entry.removal
+    return removal if removal is not None and removal.is_imposed_on(context.array.config.serial) else None
+
+
+async def _check_erasable(context: Context, volume: VolumeDropIn) -> None:
+    """Raise UserError unless the volume has a file that responds, and is known to be its own."""
+    if volume.name not in context.array.volumes:  # its file may be unmounted, or have been swapped with another
+        raise UserError(f"volume {volume.name} is offline, so {volume.path} may not be its file", fix="omit --erase")
+    if context.array.volumes[volume.name].backend.regular_file is None:
+        raise UserError(f"--erase deletes only regular files, and volume {volume.name} has none", fix="omit the option")
+    await context.array.volumes[volume.name].check_responds()
+
+
+def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
+    if (peer := change.absent_site) is None:
+        return Plan()
+    text = (
+        f"{peer}, which is not connected and may be serving {name}, takes it from its hosts when it connects (if it has"
+        " acknowledged writes alone, they are never replicated, and the removal needs a confirmation there)"
+    )
+    return Plan(
+        (f"remove volume {name} at {peer} when it connects, and keep its file",), (Loss(LossKind.HOST_DISK, text),)
+    )
+
+
+async def _remove_local(
+    context: Context, volume: VolumeDropIn, removal: _LocalRemoval, dead_hosts: Sequence[str]
+) -> None:
+    before = volume.require().pending
+    with context.job.protected():
+        async with context.intending(resume_removal, volume.name, removal):
+            await volume.set_pending(Pending.REMOVE)
+            try:
+                volume.check_unreserved(dead_hosts)  # a host may have registered since the plan
+            except UserError:
+                await volume.set_pending(before)
+                raise
+            await _remove_hidden(context, volume, removal)
+
+
+@intent("volume remove")
+async def resume_removal(context: Context, request: _LocalRemoval) -> None:
+    """Complete the removal of a local volume if it has been hidden from its hosts."""
+    async with context.this_site():
+        volume = open_volume(context, request.name)
+        if volume.config is not None and volume.config.pending is Pending.REMOVE:
+            await _remove_hidden(context, volume, request)
+
+
+async def _remove_hidden(context: Context, volume: VolumeDropIn, removal: _LocalRemoval) -> None:
+    def forget(catalog: Catalog) -> Catalog:
+        catalog = catalog.without_local_volume(context.array.config.serial, volume.name)
+        return catalog.without_schedules(removal.ended_schedules)
+
+    change = CatalogChange(context, None)  # the change has no effect at the peer
+    if forget(change.catalog) != change.catalog:
+        await change.commit(forget, HOSTS)
+    await volume.remove(should_erase=removal.should_erase)
+
+
+async def _unpair(
+    change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeFacts]], removal: Removal
+) -> None:
+    """Commit ``removal``, and wait for it. If a site refuses it while the pair exists, serve the volume as before."""
+    context = change.context
+    # A replacement site has drop-ins for the pairs that were hand-written at its predecessor, and no entry.
+    sites = tuple(site.facts.serial for site, _ in replicas)
+    before = change.catalog.volumes.get(name) or VolumeEntry(replicas[0][1].settings, Creation(""), sites)
+
+    def is_same_pair() -> bool:
+        entry = change.catalog.volumes.get(name)
+        return entry is not None and replace(entry, removal=None) == replace(before, removal=None)
+
+    with_snapshots = tuple(site.facts.serial for site, volume in replicas if volume.has_snapshots)
+    removal = replace(removal, loses_snapshots_at=with_snapshots)  # the plan has listed them
+    if (earlier := _find_imposed_removal(context, name)) is not None and earlier.is_kept_alone:
+        removal = replace(removal, kept_at=(*removal.kept_at, earlier.alone_at))  # with its hosts and the WWID
+    if change.peer is None:
+        removal = replace(removal, alone_at=context.array.config.serial)
+    try:
+        await change.remove_volume(name, replace(before, removal=removal))
+    except Unfinished:
+        raise
+    except UserError:
+        control = open_volume(context, name).control
+        if is_same_pair() and control is not None and control.replica.role is not PairRole.SMPL:
+            with suppress(UserError):
+                await change.commit(lambda catalog: catalog.with_volume(name, before), name_volume(name))
+        raise
+    if is_same_pair() and change.catalog.volumes[name].removal is None:
+        raise UserError(
+            f"the primary replica of {name} has moved or failed during the command, so nothing was changed",
+            fix="see pairvol health",
+        )
+
+
+@handles(VOLUME_SET)
+async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
+    """Start or stop replicating a volume, or change its mode, group or fence level."""
+    name = check_name(request.name, "volume name")
+    if (config := open_volume(context, name).config) is not None:
+        config.check_not_in_vault()
+    async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL) as change:
+        with suppress(UserError):  # a removal that is stuck is reported below
+            await change.wait_for_removal(name)
+        before = await inspect_sites(change.sites, name)
+        replicas = list_replicas(before)
+        if not (replicas if request.mode is not Mode.LOCAL else before[0].facts.volume):
+            raise UnknownName(
+                f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
+            )
+        volume = replicas[0][1]
+        settings = _merge_settings(context, volume.settings, request)
+        if settings.mode is Mode.LOCAL and not volume.is_paired and _find_reconfiguration(change, name):
+            await _abandon_reconfiguration(change, name)
+        elif settings.mode is Mode.LOCAL and volume.has_pair:
+            await _stop_replicating(change, before, name)
+        elif volume.has_pair and settings != volume.settings:
+            await _replicate_again(change, before, name, settings)
+        elif settings.mode is not Mode.LOCAL and (addition := await add.plan_addition(change, before, name, settings)):
+            await context.present(addition.plan)
+            await add.replicate(change, name, addition)
+        else:
+            await context.present(Plan())
+        sites = change.sites[:1] if settings.mode is Mode.LOCAL else change.sites
+        result = add.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
+    return result if settings.mode is Mode.LOCAL else await add.wait_until_protected(context, result)
+
+
+def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
+    mode = request.mode or settings.mode
+    add.check_fence(request.fence, mode)
+    if mode is Mode.LOCAL:
+        if request.group is not None:
+            raise UserError("--group requires --active-active or --active-passive", fix="add one, or omit --group")
+        return replace(settings, mode=mode, group="", fence="never")
+    group = check_name(settings.group or request.name if request.group is None else request.group, "--group")
+    merged = replace(settings, mode=mode, group=group)
+    default = settings.fence if mode is settings.mode else add.choose_default_fence(context.reloader.config, merged)
+    return replace(merged, fence=request.fence or default)
+
+
+def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
+    """Raise UserError unless the replica at ``site`` keeps all data and the WWID when its pair is deleted."""
+    _check_managed(site, volume, name)
+    if volume.role is PairRole.S_VOL or not volume.is_current:
+        raise UserError(
+            f"volume {name} at {site.facts.name} is not the primary replica with all data",
+            fix=f"run the command at the other site, or first run pairvol pair takeover {volume.settings.group} here",
+        )
+
+
+def _list_schedule_losses(change: CatalogChange, name: str, old_group: str, new_group: str) -> list[Loss]:
+    """Return the schedules that a volume leaves. It keeps those of its own name, unless a group keeps that name."""
+    remains = any(each.group == old_group and each.volume != name for each in change.context.reloader.config.pairs)
+    return [
+        Loss(LossKind.REDUNDANCY, f"the {noun} of {old_group} no longer include volume {name}")
+        for noun, table in (("scheduled snapshots", change.catalog.schedules), ("backups", change.catalog.backups))
+        if old_group in table and old_group != new_group and (remains or old_group != name)
+    ]
+
+
+def _find_reconfiguration(change: CatalogChange, name: str) -> Reconfiguration | None:
+    entry = change.catalog.volumes.get(name)
+    return entry.removal if entry is not None and isinstance(entry.removal, Reconfiguration) else None
+
+
+async def _abandon_reconfiguration(change: CatalogChange, name: str) -> None:
+    """Serve the volume as a local one, although an interrupted command has ordered a new pair for it."""
+    context = change.context
+    serial = context.array.config.serial
+    order = _find_reconfiguration(change, name)
+    assert order is not None
+    losses = [Loss(LossKind.REDUNDANCY, f"volume {name} is not replicated again, and each site keeps its own")]
+    if order.hidden_at == serial:
+        text = f"volume {name} at {context.site} has a new WWID, and lacks all writes since its pair was deleted"
+        losses.append(Loss(LossKind.DATA, text))
+    await context.present(Plan((f"make volume {name} a local volume at {context.site}",), tuple(losses)))
+    entry = replace(change.catalog.volumes[name], removal=Removal(order.kept_at, dead_hosts=order.dead_hosts))
+    await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+    await open_volume(context, name).set_pending(None)
+
+
+async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite], name: str) -> None:
+    replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
+    (here, own), *others = replicas
+    _check_source(here, own, name)
+    if (earlier := _find_imposed_removal(change.context, name)) is not None and earlier.is_kept_alone:
+        raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairvol health")
+    control = open_volume(change.context, name).control
+    if change.absent_site and control is not None and control.replica.is_failover_ready:
+        raise UserError(
+            f"{change.absent_site} is not connected and may still take over volume {name}, so nothing was changed",
+            fix="repeat the command when the tiebreak is decided; see pairvol health",
+        )
+    await _check_disks(replicas, name)
+    dead_hosts = list_dead_hosts(sites, name, replicas)
+    losses = (
+        Loss(LossKind.REDUNDANCY, f"volume {name} exists only at {here.facts.name}"),
+        *_list_schedule_losses(change, name, own.settings.group, ""),
+        *(describe_lost_registration(name, host) for host in dead_hosts),
+    )
+    plan = Plan((f"make volume {name} a local volume at {here.facts.name}",), losses)
+    for site, volume in others:
+        _check_managed(site, volume, name)
+        plan += await _plan_removal(site, volume, name)
+    await change.context.present(plan + _plan_absent_peer(change, name))
+    kept_at = tuple(site.facts.serial for site, volume in replicas if site is here or not volume.is_managed)
+    await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, source=here.facts.serial))
+
+
+@step("volume.plan-overwriting", is_read_only=True)
+async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
+    """Return the space in which the volume's snapshots preserve its data while a copy overwrites all of it."""
+    volume, records = (
+        context.array.volumes.require(request.name),
+        context.array.snapshots.list_records(volume=request.name),
+    )
+    if not any(each.is_usable and not each.kind.is_temporary for each in records):
+        return Plan()
+    await volume.check_responds()
+    file = volume.backend.regular_file
+    data_bytes = volume.size_bytes if file is None else await measure_allocation(file)
+    return Plan(space=await list_space_needs(context, {volume.name: data_bytes}))
+
+
+async def _replicate_again(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> None:
+    """Replace the pair by one with other ``settings``. The P-VOL serves its hosts throughout."""
+    context, replicas = (
+        change.context,
+        sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL),
+    )
+    if len(replicas) < 2 or not all(volume.is_paired for _, volume in replicas):
+        raise UserError(f"volume {name} is not paired at both sites", fix="see pairvol health")
+    (source, p_vol), (target, s_vol) = replicas
+    _check_source(source, p_vol, name)
+    _check_managed(target, s_vol, name)
+    await _check_disks(replicas, name)
+    add.check_names(context, sites, name, settings)
+    add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
+    dead_hosts = list_dead_hosts(sites, name, replicas)
+    copy = f"the replica of {name} at {target.facts.name}"
+    duration = "for a moment" if settings.mode is Mode.STRETCHED else "as long as that is the passive one"
+    losses = (
+        Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
+        *_list_schedule_losses(change, name, p_vol.settings.group, settings.group),
+        *add.plan_inherited_backups(context, name, sites, settings.group).losses,
+        *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
+        *(
+            Loss(LossKind.SNAPSHOTS, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
+            for site, volume in replicas
+            for each in (volume.group_snapshots if settings.group != volume.settings.group else ())
+        ),
+        *(describe_lost_registration(name, host) for host in dead_hosts),
+    )
+    plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses)
+    await context.present(plan + await target.site.run(plan_overwriting, VolumeRequest(name)))
+    kept_at = source.facts.serial, target.facts.serial
+    order = Reconfiguration(
+        kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial, source=source.facts.serial, settings=settings
+    )
+    await _unpair(change, name, replicas, order)

@@ -1,0 +1,162 @@
+"""The commands ``witness set`` and ``witness remove``, which change the witness of both arrays. [IO]
+
+The commands only test the settings and put them into the catalog. ``target.replication.witness.registers`` makes the
+change itself safe, also while only one site has applied it.
+"""
+
+import asyncio
+import secrets
+from dataclasses import replace
+
+from storage_model.errors import UserError
+from storage_model.management.command import Request
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import Arbiter
+from target.configuration.credentials import load_witness
+from target.configuration.drop_ins import merge_drop_ins
+from target.configuration.schema import Document
+from target.configuration.witness import parse_witness
+from target.management.commands.catalog_change import changing_catalog
+from target.management.commands.link import require_link, wait_until
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.reconcile.witness_drop_in import WITNESS, render_witness, storing_files
+from target.replication.witness.registers import StoreUnreachable
+
+PROTECTION_WAIT_SECONDS = 30.0
+_WAITING_FOR_WITNESS = (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER, Protection.ARBITER_PENDING)
+
+
+class _TestRequest(Request, frozen=True):
+    """A test of a witness: its test key must have the value ``expect``, if given, and is then set to ``write``."""
+
+    settings: WitnessSettings
+    write: str
+    expect: str | None = None
+
+
+@handles(WITNESS_SET)
+async def set_witness(context: Context, request: WitnessSettings) -> WitnessResult:
+    """Test the witness from both arrays, apply its settings, and wait until the pairs are protected."""
+    peer, _ = require_link(context)
+    async with changing_catalog(context, needs_peer=True) as change:
+        session, request = change.peer, request.applied_to(change.catalog.witness)
+        assert session is not None
+        if (request.private_key or request.password) and not peer.link.is_encrypted:
+            raise UserError(
+                f"the credentials cannot be sent to {session.site}, because the replication link is not encrypted",
+                fix="edit [witness] at both sites and run pairvol config reload, or set up TLS for the link first",
+            )
+        urls = parse_witness(WITNESS_SET.name, {"endpoints": list(request.endpoints)}).urls
+        action = f"test {', '.join(urls)} from both sites, and make it their witness"
+        pause = "suspend automatic failover until both sites use it"
+        await context.present(Plan((action, pause) if context.array.config.witness else (action,)))
+        nonce = secrets.token_hex(16)
+        try:
+            failed = await context.run(test, _TestRequest(request, nonce))
+            failed += await session.run(test, _TestRequest(request, secrets.token_hex(16), expect=nonce))
+        except PeerUnavailable:
+            raise
+        except UserError as error:
+            raise error.followed_by("nothing was changed") from None
+        for line in failed:
+            context.progress(f"warning: {line}")
+        context.progress("both sites reach the same witness")
+        await change.commit(lambda catalog: replace(catalog, witness=request), WITNESS)
+
+    def is_settled() -> bool:
+        return not any(replica.protection in _WAITING_FOR_WITNESS for replica in peer.replicas)
+
+    if not is_settled():
+        context.progress("waiting until the active/active volumes are protected again")
+    if not await wait_until(is_settled, PROTECTION_WAIT_SECONDS):
+        raise UserError(
+            "both sites have the new witness, but the pairs are not protected yet", fix="see pairvol health"
+        )
+    return _observe(context)
+
+
+@handles(WITNESS_REMOVE)
+async def remove_witness(context: Context, request: Request) -> WitnessResult:
+    """Remove the witness at both arrays, and wait until no pair depends on it for its next tiebreak."""
+    peer = context.array.peer
+    async with changing_catalog(context, needs_peer=peer is not None) as change:
+        await context.present(plan := sum([await site.run(plan_removal, request) for site in change.sites], Plan()))
+        if plan.actions:
+            await change.commit(lambda catalog: replace(catalog, witness=WitnessSettings(())), WITNESS)
+        for site in change.sites:
+            await site.run(plan_removal, request)  # reports a hand-written witness that the drop-in was hiding
+
+    def is_unused() -> bool:
+        replicas = () if peer is None else peer.replicas
+        return not any(each.is_failover_ready and each.current.arbiter is Arbiter.WITNESS for each in replicas)
+
+    if not await wait_until(is_unused, PROTECTION_WAIT_SECONDS):
+        raise UserError("the witness is removed, but a pair still names it as its arbiter", fix="see pairvol health")
+    return _observe(context)
+
+
+@step("witness.plan_removal", is_read_only=True)
+async def plan_removal(context: Context, request: Request) -> Plan:
+    """Return this array's part of ``witness remove``. Raises UserError if a command cannot remove its witness."""
+    config = context.reloader.config
+    if config.witness is None:
+        return Plan()
+    if context.drop_ins.read(WITNESS) is None:
+        raise UserError("[witness] is in a hand-written file", fix="remove it there, and run pairvol config reload")
+    stretched = ", ".join(pair.volume for pair in config.pairs if pair.is_stretched)
+    loss = Loss(LossKind.REDUNDANCY, f"{stretched} would no longer fail over automatically")
+    return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if stretched else ())
+
+
+@step("witness.test")
+async def test(context: Context, request: _TestRequest) -> list[str]:
+    """Read and write a test key at the witness. Return a line for each endpoint that fails.
+
+    Raises UserError if no endpoint works, if the key has another value, or if the endpoints are not one cluster.
+    """
+    table, files = render_witness(context.array.config, request.settings, request.write)
+    async with storing_files(context.reloader, files):
+        return await _test(context, table, write=request.write, expect=request.expect)
+
+
+async def _test(context: Context, table: Document, *, write: str, expect: str | None) -> list[str]:
+    config, (_, link) = context.array.config, require_link(context)
+    resolved = merge_drop_ins({}, {"witness": {"witness": table}}, str(context.drop_ins.store.state_dir.absolute()))
+    client = await asyncio.to_thread(load_witness, parse_witness("witness set", resolved["witness"]), link.peer.host)
+    key = f"pairvol/test/{'-'.join(sorted((config.serial, link.peer_serial)))}"
+    try:
+        found = await client.read(key)
+        if expect not in (None, found):
+            raise UserError(
+                f"the endpoints lead to another etcd cluster than at {context.array.sites.peer}",
+                fix="use addresses of one cluster",
+            )
+        await client.compare_and_swap(key, found, write)
+        for url, value in (await client.read_at_each_endpoint(key)).items():
+            if value != write:
+                raise UserError(
+                    f"{url} belongs to another etcd cluster than the rest", fix="list the members of only one"
+                )
+        return [
+            f"{config.site_name} cannot use {url}: {error}" for url, error in client.endpoint_errors.items() if error
+        ]
+    except StoreUnreachable as error:
+        raise UserError(
+            f"the witness cannot be used: {error}",
+            fix="check that it is running, and that both sites reach it at that address",
+        ) from None
+    finally:
+        await client.close()
+
+
+def _observe(context: Context) -> WitnessResult:
+    peer, sites = context.array.peer, context.array.sites
+    found = {} if peer is None else {replica.identity.name: replica.protection for replica in peer.replicas}
+    without_problem = Protection.NONE, Protection.PROTECTED
+    return WitnessResult(
+        tuple(sorted(context.array.remote.witness.endpoints)),
+        tuple(name for name, each in found.items() if each is Protection.PROTECTED),
+        {name: each.describe(sites.peer) for name, each in found.items() if each not in without_problem},
+    )

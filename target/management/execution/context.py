@@ -1,0 +1,484 @@
+"""The interface between the management service and the handler of a command. [IO]"""
+
+import asyncio
+import json
+import time
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
+
+from storage_model.errors import UserError
+from storage_model.formats import Message, from_json_value, to_json_value
+from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, Request, RequestT, ResultT
+from storage_model.management.plan import Plan, SpaceNeed
+from storage_model.protocol.management import JsonObject
+from target.array.array import Array
+from target.array.reload import DropIns, Reloader
+from target.management.execution.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
+from target.management.execution.space import SpaceLedger
+from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
+from target.management.reconcile.shared_catalog import SharedCatalog
+from target.replication.link.interface import LinkDown
+from target.replication.link.rpc import RpcConnection
+from target.state.drop_in_store import DropInChanges
+
+if TYPE_CHECKING:
+    from target.array.peer import Peer
+    from target.management.backup.scheduler import Scheduler
+
+QUERY_TIMEOUT_SECONDS = 3.0
+STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks
+FIRST_CONNECTION_SECONDS = 5.0
+PROGRESS_SECONDS = 2.0  # the interval between the progress lines of a long command
+PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
+MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.005, 0.1
+LOCK, UNLOCK, STEP = "lock", "unlock", "step"
+"""The RPC methods of the management service."""
+
+
+class PeerUnavailable(UserError):
+    """The peer is not connected, or the link was lost during a command."""
+
+
+def require_second_site(array: Array) -> "Peer":
+    """Return the array's peer, which need not be connected. Raises PeerUnavailable if it has none."""
+    if array.peer is None:
+        raise PeerUnavailable(
+            "this array has no second site", fix="add one with pairvol site token, or with [remote_copy]"
+        )
+    return array.peer
+
+
+def is_link_trusted(array: Array) -> bool:
+    """Return True if the peer may change this array. Without authentication, any client can be the peer."""
+    return array.peer is not None and array.peer.link.is_trusted
+
+
+def require_trusted_link(array: Array) -> None:
+    """Raise UserError unless the peer may change or lock this array."""
+    if not is_link_trusted(array):
+        raise UserError(
+            f"the link to {array.config.peer_site_name} is not authenticated, so it carries no configuration changes",
+            fix="at both sites, set remote_copy.certificate_file, private_key_file and ca_file and run"
+            " pairvol config reload, then run pairvol site reconnect",
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSession:
+    """The peer array. A step that ``needs_lock`` runs only in the session of :meth:`Context.both_sites`."""
+
+    site: str
+    _connection: RpcConnection
+    _lock_id: str | None
+    _context: "Context"
+    timeout_seconds: float | None = QUERY_TIMEOUT_SECONDS
+
+    @property
+    def is_closed(self) -> bool:
+        """True once the connection has ended, and with it the lock."""
+        return self._connection.closed.is_set()
+
+    async def run(self, step: "Step[RequestT, ResultT]", request: RequestT) -> ResultT:
+        """Run a step at the peer. Raises its UserError, or PeerUnavailable."""
+        if not step.is_read_only:
+            self._context.require_plan()
+        reply = await self._call(step.name, request.as_json())
+        try:
+            return from_json_value(step.result, reply.get("value"))
+        except ValueError as error:
+            problem = f"{self.site} returned a malformed result of step {step.name}: {error}"
+            raise UserError(problem, fix="upgrade both arrays to the same version") from None
+
+    async def _call(self, step: str, arguments: JsonObject) -> JsonObject:
+        origin = self._context.origin_for_peer
+        message = {"step": step, "arguments": arguments, "origin": origin, "lock": self._lock_id}
+        try:
+            with self._context.job.waiting_for_peer():
+                async with asyncio.timeout(self.timeout_seconds):
+                    return await self._connection.call(STEP, message)
+        except (LinkDown, TimeoutError) as error:
+            if self._lock_id is None:
+                raise PeerUnavailable(f"{self.site} does not respond") from None
+            if isinstance(error, TimeoutError):
+                problem = f"{self.site} has not finished step {step} in {self.timeout_seconds:.0f} s"
+                raise PeerUnavailable(problem, fix="repeat the command when its job there has ended") from None
+            raise PeerUnavailable(
+                f"the link to {self.site} was lost during the command", fix="repeat the command when the link is up"
+            ) from None
+
+
+@dataclass(slots=True)
+class _Approval:
+    """The options that decide on a command's plan. ``is_granted`` is set when the command may execute it."""
+
+    is_dry_run: bool = False
+    is_forced: bool = False
+    is_granted: bool = False
+    reservations: ExitStack = field(default_factory=ExitStack)
+
+
+class _DryRunEnded(BaseException):
+    """The end of a dry run. Like a cancellation, it passes the ``except`` clauses of a handler."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The environment of one command, or of one step that the peer has requested.
+
+    ``origin`` describes who entered the command, and where. ``is_local`` is True for a session on the admin socket.
+    ``progress`` sends one line to the operator. A command that changes anything holds :meth:`this_site` or
+    :meth:`both_sites`, and leaves that block before a long wait. A step runs under the lock of its command.
+    """
+
+    array: Array
+    reloader: Reloader
+    origin: str
+    is_local: bool
+    progress: Callable[[str], None]
+    job: Job
+    jobs: Jobs
+    _space: SpaceLedger
+    _catalog: SharedCatalog | None
+    _scheduler: "Scheduler | None"
+    _intents: Intents | None
+    _approval: _Approval | None = None  # None in a step, which the plan of its command covers
+
+    @property
+    def site(self) -> str:
+        """The name of this array's site."""
+        return self.array.config.site_name
+
+    @property
+    def peer(self) -> PeerSession:
+        """The peer without its lock, for steps that need none. Raises PeerUnavailable."""
+        return PeerSession(self.array.config.peer_site_name, self._require_peer(), None, self)
+
+    @property
+    def origin_for_peer(self) -> str:
+        return f"{self.origin} at {self.site}"
+
+    async def present(self, plan: Plan) -> None:
+        """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.
+
+        Ends the command if it is a dry run. Raises UserError if a site lacks the space, or if the plan has losses and
+        the command lacks ``--force``.
+        """
+        approval = self._approval
+        assert approval is not None, "only a command that changes something has a plan"
+        await self._space.reserve((need for need in plan.space if need.site == self.site), approval.reservations)
+        if needs_at_peer := tuple(need for need in plan.space if need.site != self.site):
+            await self.peer.run(check_space, _SpaceRequest(needs_at_peer))
+        if approval.is_dry_run:
+            raise _DryRunEnded(plan)
+        plan.require_confirmation(is_forced=approval.is_forced)
+        approval.is_granted = True
+
+    def require_plan(self) -> None:
+        """Raise RuntimeError if this is a command that has not passed :meth:`present`, and so must change nothing."""
+        if self._approval is not None and not self._approval.is_granted:
+            raise RuntimeError("the command has not presented a plan")
+
+    async def run(self, step: "Step[RequestT, ResultT]", request: RequestT) -> ResultT:
+        """Run a step at this array. Raises its UserError."""
+        if not step.is_read_only:
+            self.require_plan()
+        with self.job.protected():
+            return await step.function(self, request)
+
+    @property
+    def drop_ins(self) -> DropIns:
+        """The array's drop-ins and secrets. Raises UserError if it has no state directory."""
+        return self.reloader.drop_ins
+
+    @property
+    def catalog(self) -> SharedCatalog:
+        """The array's copy of the catalog. Raises UserError if it has no state directory."""
+        return _require_state_directory(self._catalog)
+
+    @property
+    def scheduler(self) -> "Scheduler":
+        """The array's schedules and its vault. Raises UserError if it has no state directory."""
+        return _require_state_directory(self._scheduler)
+
+    async def apply(self, changes: DropInChanges) -> list[str]:
+        """Change drop-ins and reload. Return a description of the changes, or raise UserError and change nothing."""
+        self.require_plan()
+        with self.job.protected():
+            return await self.reloader.apply(changes)
+
+    def intending(
+        self, intent: "Intent[RequestT]", subject: str, request: RequestT
+    ) -> AbstractAsyncContextManager[RunningIntent]:
+        """Return the block of a command's durable steps. If it is interrupted, ``intent`` runs with ``request``."""
+        self.require_plan()
+        return _require_state_directory(self._intents).holding(subject, StoredIntent(intent.name, request.as_json()))
+
+    def find_intent(self, intent: "Intent[RequestT]", subject: str) -> RequestT | None:
+        """Return the request that an earlier, interrupted command has stored for ``subject``."""
+        stored = _require_state_directory(self._intents).find(intent.name, subject)
+        return None if stored is None else _decode(intent.name, intent.request, stored.arguments)
+
+    @asynccontextmanager
+    async def this_site(self) -> AsyncIterator[None]:
+        """Exclude other commands at this array for the duration of the block. Raises UserError after a long wait."""
+        async with AsyncExitStack() as lock:
+            await self._wait_for_lock(self.reloader.wait_for_reload())  # the operator may have seen its first effects
+            await self._wait_for_lock(lock.enter_async_context(self.jobs.locked(self.job)))
+            yield
+
+    @asynccontextmanager
+    async def both_sites(self, *, is_optional: bool = False) -> AsyncIterator[PeerSession]:
+        """Exclude other commands at both arrays for the duration of the block. Raises PeerUnavailable.
+
+        The array with the lower serial number is locked first, which prevents a deadlock. An untrusted link raises
+        UserError before the block changes anything here. The peer ``is_optional`` if the caller can continue alone.
+        """
+        await self._wait_for_first_connection(is_optional=is_optional)
+        connection, config, lock_id = self._require_peer(), self.array.config, uuid.uuid4().hex
+        require_trusted_link(self.array)
+        assert config.remote_copy is not None
+        is_first = config.serial < config.remote_copy.peer_serial
+        async with AsyncExitStack() as locks:
+            if is_first:
+                await locks.enter_async_context(self.this_site())
+            locks.callback(connection.notify, UNLOCK, {"lock": lock_id})
+            try:
+                with self.job.waiting_for_peer():
+                    async with asyncio.timeout(LOCK_TIMEOUT_SECONDS + QUERY_TIMEOUT_SECONDS):
+                        request = {"lock": lock_id, "command": self.job.command, "origin": self.origin_for_peer}
+                        await self._wait_for_lock(connection.call(LOCK, request))
+            except (LinkDown, TimeoutError):
+                raise self._not_connected() from None
+            if not is_first:
+                await locks.enter_async_context(self.this_site())
+            yield PeerSession(config.peer_site_name, connection, lock_id, self, STEP_TIMEOUT_SECONDS)
+
+    @asynccontextmanager
+    async def observing_peer(self) -> AsyncIterator[PeerSession]:
+        """Like :meth:`both_sites`, for a block with only read-only steps. An untrusted peer is not locked."""
+        await self._wait_for_first_connection()
+        if is_link_trusted(self.array):
+            async with self.both_sites() as peer:
+                yield peer
+        else:
+            async with self.this_site():
+                yield replace(self.peer, timeout_seconds=LOCK_TIMEOUT_SECONDS)
+
+    async def _wait_for_first_connection(self, *, is_optional: bool = False) -> None:
+        """Give sites that have just been set up and started a moment to connect, so that a script need not poll."""
+        array, loop = self.array, asyncio.get_running_loop()
+        if await self._is_first_connection_expected(is_optional=is_optional):
+            deadline = loop.time() + FIRST_CONNECTION_SECONDS
+            while (array.peer is None or array.peer.rpc is None) and loop.time() < deadline:  # noqa: ASYNC110 - no event
+                await asyncio.sleep(0.05)
+
+    async def _is_first_connection_expected(self, *, is_optional: bool) -> bool:
+        """Return True if a join has begun, and the link has never been up.
+
+        A join is invisible to an issuer that was not running yet, and every new single site has an unused token. That
+        token therefore counts only for a command that would fail without a peer.
+        """
+        from target.management.setup.site_directory import SiteDirectory  # see import_deferred_modules
+
+        array = self.array
+        if array.config.state_dir is None or "site" not in self.drop_ins.documents:
+            return False
+        if array.peer is None:
+            record = await asyncio.to_thread(SiteDirectory(self.drop_ins.store.state_dir).load_record)
+            if record.pending_token or (
+                not is_optional and any(time.time() < each.expires_at for each in record.issued)
+            ):
+                return True
+        return array.peer is not None and array.peer.identity is None
+
+    def _require_peer(self) -> RpcConnection:
+        if (connection := require_second_site(self.array).rpc) is None:
+            raise self._not_connected()
+        return connection
+
+    def _not_connected(self) -> PeerUnavailable:
+        site = self.array.config.peer_site_name
+        return PeerUnavailable(f"{site} is not connected, so nothing was changed", fix="see pairvol health")
+
+    async def _wait_for_lock(self, acquire: Awaitable[object]) -> None:
+        timer = asyncio.get_running_loop().call_later(
+            PROGRESS_DELAY_SECONDS, self.progress, "waiting for another command to finish"
+        )
+        try:
+            await acquire
+        finally:
+            timer.cancel()
+
+
+def _require_state_directory(part: ResultT | None) -> ResultT:
+    if part is None:
+        raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
+    return part
+
+
+class Wait:
+    """A command's wait for a state that has no event. It paces the polls and the progress lines."""
+
+    def __init__(self, context: Context) -> None:
+        self._progress, self._clock = context.progress, asyncio.get_running_loop().time
+        self._advanced_at = self._reported_at = self._clock()
+        self._delay_seconds = MIN_POLL_SECONDS
+
+    @property
+    def idle_seconds(self) -> float:
+        """The time since the last :meth:`pause` that ``has_advanced``, or else since the start."""
+        return self._clock() - self._advanced_at
+
+    async def pause(self, text: str, *, has_advanced: bool = False) -> None:
+        """Sleep until the next poll. If a progress line is due, send ``text`` to the operator."""
+        now = self._clock()
+        if has_advanced:
+            self._advanced_at = now
+        if now - self._reported_at >= PROGRESS_SECONDS:
+            self._reported_at = now
+            self._progress(text)
+        await asyncio.sleep(self._delay_seconds)
+        self._delay_seconds = min(self._delay_seconds + MIN_POLL_SECONDS, MAX_POLL_SECONDS)
+
+
+Site: TypeAlias = Context | PeerSession
+"""An array at which a command can ``run`` a step. ``site`` is its name."""
+
+
+class Operation(Protocol):
+    """One row of ``COMMANDS`` or ``PEER_STEPS``."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def is_read_only(self) -> bool: ...
+
+    @property
+    def local_only(self) -> bool: ...
+
+    async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
+        """Check the arguments, run the operation, and return its encoded result. Raises UserError."""
+
+
+@dataclass(frozen=True, slots=True)
+class CommandHandler(Generic[RequestT, ResultT]):
+    """A command and the function that executes it."""
+
+    spec: CommandSpec[RequestT, ResultT]
+    function: Callable[[Context, RequestT], Awaitable[ResultT]]
+
+    @property
+    def name(self) -> str:
+        return self.spec.name
+
+    @property
+    def is_read_only(self) -> bool:
+        return self.spec.is_read_only
+
+    @property
+    def local_only(self) -> bool:
+        return self.spec.local_only
+
+    async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
+        """Run the command, and return its encoded result or, in a dry run, its plan."""
+        arguments, approval = dict(arguments), _Approval()
+        if not self.is_read_only:
+            approval.is_dry_run = _decode(f"{self.name}: {DRY_RUN}", bool, arguments.pop(DRY_RUN, False))
+            approval.is_forced = _decode(f"{self.name}: {FORCE}", bool, arguments.pop(FORCE, False))
+        request, context = _decode(self.name, self.spec.request, arguments), replace(context, _approval=approval)
+        try:
+            with approval.reservations:
+                result = await self.function(context, request)
+        except _DryRunEnded as ended:
+            return ended.plan.as_json()
+        if not self.is_read_only:
+            context.require_plan()
+        document: JsonObject = result.as_json() if isinstance(result, Message) else to_json_value(result)
+        return document
+
+
+@dataclass(frozen=True, slots=True)
+class Step(Generic[RequestT, ResultT]):
+    """A part of a command that can run at either array. A read-only step needs neither the lock nor a trusted link.
+
+    Any other step ``needs_lock``, unless it changes nothing on which the plan of another command could depend.
+    """
+
+    name: str
+    request: type[RequestT]
+    result: type[ResultT]
+    function: Callable[[Context, RequestT], Awaitable[ResultT]]
+    is_read_only: bool
+    local_only: bool = False
+    needs_lock: bool = True
+
+    async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
+        """Run the step for the peer."""
+        return {"value": to_json_value(await self.function(context, _decode(self.name, self.request, arguments)))}
+
+
+@dataclass(frozen=True, slots=True)
+class Intent(Generic[RequestT]):
+    """The function that completes or undoes the interrupted command ``name``."""
+
+    name: str
+    request: type[RequestT]
+    function: Callable[[Context, RequestT], Awaitable[None]]
+
+    async def resume(self, context: Context, arguments: JsonObject) -> None:
+        """Return when nothing is left to do. Raises UserError if the rest must wait."""
+        await self.function(context, _decode(self.name, self.request, arguments))
+
+
+def intent(name: str) -> Callable[[Callable[[Context, RequestT], Awaitable[None]]], Intent[RequestT]]:
+    """Make the decorated function resume the command ``name``. The annotation of its ``request`` is stored."""
+    return lambda function: Intent(name, get_type_hints(function)["request"], function)
+
+
+def handles(
+    spec: CommandSpec[RequestT, ResultT],
+) -> Callable[[Callable[[Context, RequestT], Awaitable[ResultT]]], CommandHandler[RequestT, ResultT]]:
+    """Make the decorated function the handler of a command."""
+    return lambda function: CommandHandler(spec, function)
+
+
+def step(
+    name: str, *, is_read_only: bool = False, needs_lock: bool = True
+) -> Callable[[Callable[[Context, RequestT], Awaitable[ResultT]]], Step[RequestT, ResultT]]:
+    """Make the decorated function a step. The annotations of its ``request`` and its result define the wire format."""
+
+    def declare(function: Callable[[Context, RequestT], Awaitable[ResultT]]) -> Step[RequestT, ResultT]:
+        types = get_type_hints(function, include_extras=True)
+        return Step(name, types["request"], types["return"], function, is_read_only, needs_lock=needs_lock)
+
+    return declare
+
+
+def _decode(label: str, kind: type[ResultT], document: object) -> ResultT:
+    """Convert a request or a result from another program. Raises UserError, prefixed with ``label``."""
+    try:
+        json.dumps(document, ensure_ascii=False).encode()
+        return from_json_value(kind, document)
+    except UnicodeEncodeError:  # a drop-in cannot store it
+        raise UserError(f"{label}: an argument is not valid UTF-8", fix="use another name or path") from None
+    except ValueError as error:
+        raise UserError(f"{label}: {error}", fix="use the same version of pairvol as the array") from None
+
+
+class _SpaceRequest(Request, frozen=True):
+    needs: tuple[SpaceNeed, ...]
+
+
+@step("space.check", is_read_only=True)
+async def check_space(context: Context, request: _SpaceRequest) -> None:
+    """Raise UserError unless this array has the space for its part of the peer's plan."""
+    require_trusted_link(context.array)  # the answer reveals file systems
+    with ExitStack() as reservations:
+        await context._space.reserve(request.needs, reservations)

@@ -1,0 +1,424 @@
+"""The reconciler, which makes the access rules, witness, volumes and pairs of this array match the catalog. [IO]
+
+It runs a pass after each change of the catalog, at each connection to the peer, and at the start. A pass compares each
+subject with the array's state and takes the steps that are possible now, so an interrupted command completes by itself.
+A subject that fails does not hold up the others. ``pairvol health`` reports it, and later passes retry it.
+
+A new volume takes these steps:
+
+1. Each site configures the volume and its pair. A new store is pending, which hides it from hosts.
+2. The source site creates the pair, unless that would overwrite data.
+3. Each site shows the volume to hosts, which therefore never see the S-VOL under a WWID of its own.
+
+A removal reverses them: both sites hide the volume, the pair's leader deletes the pair, and each site removes its
+drop-in. The entry then leaves the catalog. If a site is to keep the data, only that site deletes the pair, and a
+failover before that cancels the removal. A reconfiguration is a removal that both sites survive, followed by a new
+volume on the same stores.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from storage_model.errors import PairvolError, UserError
+from storage_model.health.facts import CatalogProblem, OverriddenValue, name_volume
+from storage_model.management.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
+from storage_model.management.catalog_version import CatalogVersion, Change
+from storage_model.nexus import ITNexus
+from storage_model.pair.record import PairRefused
+from storage_model.pair.replica_state import DataState
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairVerb, Refusal
+from storage_model.protocol.management import Failure
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.standards.scsi_sense import SenseKey
+from storage_model.volume import VolumeError
+from target.array.array import Array
+from target.array.reload import Reloader
+from target.configuration.volumes import Pending
+from target.management.reconcile.admin_account import ADMIN, apply_admin
+from target.management.reconcile.host_drop_in import apply_hosts
+from target.management.reconcile.revocations import watch_witness
+from target.management.reconcile.shared_catalog import HOSTS, Progress, SharedCatalog
+from target.management.reconcile.site_volume import PREFIX, VolumeDropIn, read_origin
+from target.management.reconcile.witness_drop_in import WITNESS, apply_witness
+from target.replication.control.control import PairControl
+from target.replication.link.interface import LinkDown
+from target.volumes.volume_identity import generate_volume_id
+
+log = logging.getLogger("pairvol.catalog")
+
+MIN_RETRY_SECONDS = 0.02
+MAX_RETRY_SECONDS = 2.0
+"""While a subject is unfinished, the interval between passes doubles from the minimum to the maximum."""
+_EXCHANGE = "catalog"  # the subject of a failed exchange
+_NO_HOST = ITNexus(ADMIN_INITIATOR_NAME, bytes(6))
+
+_Work = Callable[[], Awaitable[bool | None]]
+"""The steps for one subject. The result is True if further steps wait for the pair or the peer. Raises UserError."""
+
+
+def _list_overridden(catalog: Catalog) -> Iterator[OverriddenValue]:
+    commands = {ADMIN: "site rekey admin", WITNESS: "witness set TOKEN"}
+    for entry, text in catalog.overridden.items():
+        command = commands.get(entry, f"host {'add' if entry in catalog.hosts else 'remove'} {entry}")
+        yield OverriddenValue(entry, text, f"pairvol {command}")
+
+
+def _is_current_p_vol(control: PairControl) -> bool:
+    return control.replica.role is PairRole.P_VOL and control.replica.current.data is DataState.UP_TO_DATE
+
+
+class Reconciler:
+    """The only code that applies ``catalog`` to the array."""
+
+    def __init__(self, array: Array, reloader: Reloader, catalog: SharedCatalog) -> None:
+        self._array = array
+        self._reloader = reloader
+        self._catalog = catalog
+        self._peer_commands: dict[str, str] = {}  # for the problems of this pass that retries cannot resolve
+        self._choices: dict[str, tuple[tuple[str, str], ...]] = {}  # for those that the operator must decide
+
+    async def run(self) -> None:
+        """Run passes, and watch the witness for revocations, until cancelled."""
+        await asyncio.gather(self._run_passes(), watch_witness(self._array, self._catalog))
+
+    async def _run_passes(self) -> None:
+        catalog, delay_seconds = self._catalog, MIN_RETRY_SECONDS
+        while True:
+            catalog.has_news.clear()
+            is_finished = not catalog.version.history or await self._run_pass()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if is_finished else delay_seconds):
+                    await catalog.has_news.wait()
+            is_new = catalog.has_news.is_set()
+            delay_seconds = MIN_RETRY_SECONDS if is_new else min(2 * delay_seconds, MAX_RETRY_SECONDS)
+
+    async def _run_pass(self) -> bool:
+        """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
+        catalog, waiting, problems = self._catalog, [], dict[str, Failure]()
+        version, self._peer_commands, self._choices = catalog.version, {}, {}
+        # The accounts come first, so that neither a slow peer nor a slow disk delays a revocation.
+        await self._attempt(ADMIN, partial(apply_admin, self._array, self._reloader, version.catalog), problems)
+        await self._attempt(HOSTS, partial(apply_hosts, self._array, self._reloader, version.catalog), problems)
+        await self._attempt(_EXCHANGE, self._exchange, {})  # so that the peer works on a new version at the same time
+        for subject, work in self._list_work(version):
+            if catalog.version.digest != version.digest:
+                return False
+            if await self._attempt(subject, work, problems):
+                waiting.append(subject)
+            await asyncio.sleep(0)  # a pass over many volumes must not delay host I/O
+        progress = Progress(version.digest, tuple(waiting), dict(problems))
+        if progress != catalog.progress:
+            self._array.publish_health()  # first, so that the peer's health is current when a command returns there
+        catalog.progress = progress
+        await self._attempt(_EXCHANGE, self._exchange, problems)
+        await self._attempt(_EXCHANGE, self._forget_removed_volumes, problems)
+        self._publish(problems)
+        return not (waiting or problems)
+
+    async def _attempt(self, subject: str, work: _Work, problems: dict[str, Failure]) -> bool:
+        try:
+            return bool(await work())
+        except (PairvolError, VolumeError, OSError) as error:
+            problems[subject] = Failure.of(UserError.of(error))
+        except Exception as error:  # a bug must not end the reconciler
+            log.debug("%s", subject, exc_info=error)
+            problems[subject] = Failure(f"internal error: {type(error).__name__}: {error}", "")
+        return False
+
+    async def _exchange(self) -> None:
+        with suppress(LinkDown):
+            await self._catalog.exchange()
+
+    def _publish(self, problems: dict[str, Failure]) -> None:
+        found = tuple(
+            CatalogProblem(
+                subject, str(each.to_error()), self._peer_commands.get(subject, ""), self._choices.get(subject, ())
+            )
+            for subject, each in problems.items()
+        )
+        for each in found:
+            if each not in self._array.remote.catalog_problems:
+                log.warning("%s: a change is not in effect here: %s; retrying", each.subject, each.text)
+        self._array.remote.catalog_problems = found
+        self._array.remote.overridden_values = tuple(_list_overridden(self._catalog.version.catalog))
+
+    def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
+        """Yield the work for the witness and each volume. Leftovers precede new volumes, which may need their LUNs."""
+        catalog = version.catalog
+        yield WITNESS, partial(apply_witness, self._reloader, version)
+        for key, document in list(self._reloader.drop_ins.documents.items()):
+            name, origin = key.removeprefix(PREFIX), read_origin(document)
+            if origin is not None and origin != version.find_origin(name) and version.includes(origin):
+                yield name_volume(name), partial(self._remove_leftover, self._open(name))
+        for name, entry in catalog.volumes.items():
+            origin = version.find_origin(name)
+            assert origin is not None
+            if (volume := self._open(name)).origin in (None, origin):
+                yield name_volume(name), partial(self._apply_volume, volume, entry, origin)
+        for pair in self._array.config.pairs:
+            if pair.name in catalog.sizes and pair.name not in catalog.volumes and pair.volume in self._array.volumes:
+                yield name_volume(pair.name), partial(self._open(pair.volume).grow, catalog.sizes[pair.name])
+
+    def _open(self, name: str) -> VolumeDropIn:
+        return VolumeDropIn(self._array, self._reloader, name)
+
+    # Addition and growth
+
+    async def _apply_volume(self, volume: VolumeDropIn, entry: VolumeEntry, origin: Change) -> bool:
+        serial = self._array.config.serial
+        is_adoptable = volume.config is not None and volume.origin is None and serial in entry.adopted_at
+        if entry.removal is not None:
+            is_ours = volume.origin == origin or (is_adoptable and volume.has_managed_pair)
+            if is_ours and self._has_lost_source(volume, entry.removal):
+                await self._cancel_removal(volume.name, entry)
+                return True
+            return is_ours and await self._remove(volume, entry.removal)
+        if is_adoptable:
+            self._check_overwritable(volume, entry.creation)
+            await volume.attach_pair(entry.settings, origin, should_hide=entry.creation.source != serial)
+        elif volume.config is None:
+            await self._create_store(volume, entry, origin)
+        elif volume.origin != origin:
+            raise UserError(
+                f"{self._array.config.site_name} has another volume with this name",
+                fix=f"if its data is not needed, run pairvol volume remove {volume.name} there",
+            )
+        if (control := volume.control) is None:
+            return True  # offline, which health reports
+        await volume.grow(self._catalog.version.catalog.find_size(volume.name))
+        if control.replica.role is PairRole.SMPL:
+            return await self._create_pair(volume, control, entry.creation)
+        # A new store stays hidden until the handshake has shown whether it has the data.
+        pending = volume.require().pending
+        was_removal_cancelled = pending is Pending.REMOVE or (pending is Pending.REPLACE and _is_current_p_vol(control))
+        if control.replica.is_connected or was_removal_cancelled:
+            await volume.set_pending(None)
+        return volume.require().pending is not None
+
+    def _check_overwritable(self, volume: VolumeDropIn, creation: Creation) -> None:
+        """Raise UserError if a former replica that the new pair would overwrite has been put back into service."""
+        config = self._array.config
+        is_target = creation.should_overwrite and creation.source != config.serial
+        if is_target and volume.require().pending is not Pending.REPLACE:
+            raise UserError(
+                f"{config.site_name} has served its former replica since the command, so that is not overwritten",
+                fix=f"to discard its data, run pairvol volume remove {volume.name} there; to keep the volumes of both"
+                f" sites, run pairvol volume set {volume.name} --local at {config.peer_site_name}",
+            )
+
+    async def _create_store(self, volume: VolumeDropIn, entry: VolumeEntry, origin: Change) -> None:
+        try:
+            path = await volume.choose_file(
+                entry.settings, entry.files.get(self._array.config.serial), is_trusted=False
+            )
+        except UserError:  # after a restore from a backup, the requested file exists and has unknown data
+            path = await volume.choose_file(entry.settings, None, is_trusted=False)
+        await volume.create(entry.settings, {"file": str(path)}, origin, is_hidden=True)
+
+    async def _create_pair(self, volume: VolumeDropIn, control: PairControl, creation: Creation) -> bool:
+        replica = control.replica
+        if creation.has_ended(replica.record.committed.epoch):
+            return False
+        is_ready = replica.is_connected and replica.has_nothing_prepared and self._is_peer_ready(volume)
+        if is_ready and creation.source == control.serial:
+            should_arm = replica.identity.is_won_by_claim
+            request = PairRequest(PairVerb.CREATE, control.serial, no_copy=creation.is_empty, should_arm=should_arm)
+            await self._change_pair(control, request, should_check_data=not creation.should_overwrite)
+        return True
+
+    def _is_peer_ready(self, volume: VolumeDropIn) -> bool:
+        """Return True if the peer has applied its part of this version, which includes hiding its replica."""
+        progress = self._catalog.peer_progress
+        return progress is not None and name_volume(volume.name) not in progress.problems
+
+    async def _change_pair(
+        self,
+        control: PairControl,
+        request: PairRequest,
+        precondition: Callable[[], bool] | None = None,
+        *,
+        should_check_data: bool = False,
+    ) -> None:
+        """Create or delete a pair. Return without a change if the refusal is transient."""
+        try:
+            if should_check_data:
+                await control.check_overwrite(request, _NO_HOST)
+            await control.request(request, precondition)
+        except PairRefused as refused:
+            # The peer may not have completed the handshake yet, or may just have deleted the pair.
+            is_race = refused.refusal in (Refusal.NOT_CONFIGURED, Refusal.NOT_PAIRED)
+            if refused.refusal.sense_key != SenseKey.NOT_READY and not is_race:
+                verb, reason = request.verb.describe(self._array.sites), refused.describe(self._array.sites)
+                raise UserError(f"cannot {verb} the pair: {reason}", fix="") from None
+
+    # Removal
+
+    def _has_lost_source(self, volume: VolumeDropIn, removal: Removal) -> bool:
+        """Return True if the pair still exists, and the site ``removal.source`` no longer has the current P-VOL."""
+        control, peer = volume.control, self._array.peer
+        if not removal.source or control is None or peer is None:
+            return False
+        if control.replica.role is PairRole.SMPL or not control.replica.has_nothing_prepared:
+            return False
+        if removal.source == control.serial:  # without the peer, a cancellation could override the peer's own removal
+            return not _is_current_p_vol(control) and self._catalog.peer_progress is not None
+        may_be_deleted = bool(removal.alone_at) or peer.lacks_counterpart(volume.name)
+        return _is_current_p_vol(control) and not may_be_deleted
+
+    async def _cancel_removal(self, name: str, entry: VolumeEntry) -> None:
+        def cancel(catalog: Catalog) -> Catalog:
+            is_unchanged = catalog.volumes.get(name) == entry
+            return catalog.with_volume(name, replace(entry, removal=None)) if is_unchanged else catalog
+
+        log.warning("volume %s: volume set cancelled: the replica to keep is no longer the current primary", name)
+        await self._catalog.change(cancel)
+
+    async def _remove(self, volume: VolumeDropIn, removal: Removal) -> bool:
+        serial = self._array.config.serial
+        is_kept = serial in removal.kept_at or not volume.is_managed
+        pending = Pending.REPLACE if serial == removal.hidden_at else None if is_kept else Pending.REMOVE
+        if not is_kept and removal.is_imposed_on(serial) and (volume.has_served_alone or volume.has_snapshots):
+            # Hosts keep a volume that they have used here, unless the peer serves other data under the same WWID.
+            await volume.set_pending(None if volume.has_served_alone and not removal.is_kept_alone else pending)
+            raise self._ask_for_decision(volume, removal)
+        if pending is not None:
+            await volume.set_pending(pending)
+        if not is_kept:
+            volume.check_snapshots(may_lose=serial in removal.loses_snapshots_at)
+        if removal.alone_at in ("", serial):  # the other site's removal has priority over this site's hosts
+            volume.check_unreserved(removal.dead_hosts)
+        if (control := volume.control) is None:
+            raise UserError("it is offline, so its pair cannot be deleted", fix="see pairvol health")
+        if control.replica.role is not PairRole.SMPL or not control.replica.has_nothing_prepared:
+            await self._delete_pair(volume, control, removal)
+            return True
+        if self._must_wait_for_source(volume, removal):
+            return True  # the source may be in doubt, and without this pair would delete its own by force
+        is_left_to_peer = serial not in removal.kept_at and (removal.kept_at or removal.alone_at not in ("", serial))
+        if is_left_to_peer and control.replica.record.committed.wwid_holder == serial:
+            # The peer has deleted the pair independently, perhaps after a takeover, and has kept the WWID too.
+            await self._array.volumes[volume.name].set_wwid(generate_volume_id())
+        if is_kept:
+            await volume.detach_pair(pending)
+        else:
+            await volume.remove(should_erase=removal.should_erase and removal.alone_at in ("", serial))
+        return False
+
+    def _must_wait_for_source(self, volume: VolumeDropIn, removal: Removal) -> bool:
+        """Return True if the peer keeps the data, and has not finished its part of the removal, which comes first."""
+        if removal.source in ("", self._array.config.serial):
+            return False
+        progress = self._catalog.peer_progress
+        return progress is None or name_volume(volume.name) in progress.waiting
+
+    def _ask_for_decision(self, volume: VolumeDropIn, removal: Removal) -> UserError:
+        """Publish the commands that end a removal whose losses at this site are unconfirmed, and return the problem."""
+        name, site, peer = volume.name, self._array.config.site_name, self._array.config.peer_site_name
+        losses = ["any writes that only this replica has"] if volume.has_served_alone else []
+        losses += ["its snapshots"] if volume.has_snapshots else []
+        condition = f"To remove it and give up {' and '.join(losses)} (its file stays), run at {site}"
+        choices = [(condition, f"pairvol volume remove {name} --force")]
+        if not removal.is_kept_alone and volume.control is not None and _is_current_p_vol(volume.control):
+            keep = f"If {site} is to keep it as a local volume, run there", f"pairvol volume set {name} --local --force"
+            choices.insert(0, keep)
+        self._choices[name_volume(name)] = tuple(choices)
+        change = "made it a local volume" if removal.is_kept_alone else "removed it"
+        reason = "has served it alone" if volume.has_served_alone else "has snapshots of it"
+        return UserError(
+            f"{peer} has {change} while disconnected, but {site} {reason}; its removal at {site} needs a confirmation,"
+            " and its group is not replicated until then",
+            fix="",
+        )
+
+    async def _delete_pair(self, volume: VolumeDropIn, control: PairControl, removal: Removal) -> None:
+        """Delete the pair as its leader once the peer is ready, or alone if the peer has no part in it."""
+        replica, peer = control.replica, self._array.peer
+        assert peer is not None
+        is_source = removal.source == control.serial
+        if is_source and not _is_current_p_vol(control):
+            return
+        if self._must_wait_for_source(volume, removal):
+            return
+        is_abandoned = peer.lacks_counterpart(volume.name) or bool(control.pair.handshake.reject_reason)
+        is_alone = removal.alone_at == control.serial or (is_abandoned and self._is_peer_ready(volume))
+        if is_alone or (replica.is_leader and replica.is_connected and self._is_peer_ready(volume)):
+            force = is_alone or bool(removal.dead_hosts or removal.alone_at)
+            request = PairRequest(PairVerb.DELETE, control.serial, force=force)
+            await self._change_pair(control, request, partial(_is_current_p_vol, control) if is_source else None)
+
+    async def _remove_leftover(self, volume: VolumeDropIn) -> bool:
+        """Remove a volume that has left the catalog since this site's backup was taken. Its file is kept."""
+        catalog = self._catalog.version.catalog
+        successor = catalog.volumes.get(volume.name)
+        if successor is not None and successor.removal is None:  # deleting the pair here could delete the successor's
+            await volume.set_pending(Pending.REMOVE)
+            commands = f"pairvol volume set {volume.name} --local", successor.settings.format_set_command(volume.name)
+            self._peer_commands[name_volume(volume.name)] = " --force && ".join(commands)
+            raise UserError(
+                "its pair was replaced after this site's backup was taken, so it needs a new replica", fix=""
+            )
+        kept_at = catalog.kept.get(volume.name, ())
+        return await self._remove(volume, Removal(kept_at, dead_hosts=tuple(volume.list_reserving_hosts())))
+
+    async def _forget_removed_volumes(self) -> None:
+        """Delete the entries whose removal both sites have completed, and add the successors of reconfigured ones."""
+        version, own, peer = self._catalog.version, self._catalog.progress, self._catalog.peer_progress
+        if peer is None or own.digest != version.digest:
+            return
+        unfinished = {*own.waiting, *own.problems, *peer.waiting, *peer.problems}
+        removed = {
+            name: entry
+            for name, entry in version.catalog.volumes.items()
+            if entry.removal is not None
+            and self._concludes(name, entry.removal)
+            and name_volume(name) not in unfinished
+        }
+        successors = {name: self._make_successor(name, entry.removal) for name, entry in removed.items()}
+        pairs = {pair.name for pair in self._reloader.config.pairs}.union(version.catalog.volumes)
+        unpaired = version.catalog.sizes.keys() - pairs if self._is_first_site else set()
+        forgotten: list[str] = []
+
+        def forget(catalog: Catalog) -> Catalog:
+            forgotten.extend(name for name, entry in removed.items() if catalog.volumes.get(name) == entry)
+            for name in forgotten:
+                catalog = catalog.without_volume(name)
+            return replace(catalog, sizes={name: size for name, size in catalog.sizes.items() if name not in unpaired})
+
+        def add_successors(catalog: Catalog) -> Catalog:
+            for name in forgotten:
+                if (entry := successors[name]) is not None:
+                    catalog = catalog.with_volume(name, entry)
+            return catalog
+
+        if removed or unpaired:
+            await self._catalog.change(forget, *([add_successors] if any(successors.values()) else []))
+
+    def _concludes(self, name: str, removal: Removal) -> bool:
+        """Return True if this is the one site that deletes the entry of a completed ``removal``, and can do so now."""
+        if isinstance(removal, Reconfiguration):
+            return removal.source == self._array.config.serial and name not in self._array.volumes.offline.volume_names
+        return self._is_first_site
+
+    def _make_successor(self, name: str, removal: Removal | None) -> VolumeEntry | None:
+        """Return the entry that follows a reconfiguration, unless this site no longer has the data to copy.
+
+        The machine or the volume may have been replaced since the order, which leaves the data only at the peer.
+        """
+        volume = self._array.volumes.get(name)
+        if not isinstance(removal, Reconfiguration) or volume is None or volume.config.pending is not None:
+            return None
+        deletion = self._array.metadata.load_pair(name).committed
+        wwid = self._array.metadata.wwid_for(volume.backend.volume_id)
+        if (deletion.wwid_holder, deletion.wwid) != (removal.source, wwid):
+            log.warning("volume %s: volume set cancelled: its WWID has changed since; it stays a local volume", name)
+            return None
+        return removal.make_entry(deletion.epoch, volume.size_bytes)
+
+    @property
+    def _is_first_site(self) -> bool:
+        return self._array.sites.serial < self._array.sites.peer_serial

@@ -1,0 +1,194 @@
+"""The array's read-only web server: ``/``, ``/status.json``, ``/load.json``, and ``/metrics`` for Prometheus. [IO]"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from importlib.resources import files
+from typing import Any
+
+import aiohttp
+from aiohttp import web
+
+from storage_model.errors import UserError, fix_for_listening
+from storage_model.options.address import Address, split_address
+from storage_model.options.secret import Secret, has_token
+from storage_model.process.tcp import listen_http
+from target.array.array import Array
+from target.array.report import enable_statistics
+from target.management.services.web import load_history
+from target.management.services.web.metrics import render_metrics
+from target.management.services.web.status import build_status
+from target.runtime.background_tasks import BackgroundTasks
+from target.scsi.unit.io_statistics import IoStatistics
+
+log = logging.getLogger("pairvol.web")
+
+MAX_EVENTS = 200
+"""The number of latest events in ``/status.json``."""
+_PEER_TIMEOUT_SECONDS = 1.0
+"""Time limit for fetching the peer's status. After a timeout, the page shows local information only."""
+_PEER_CACHE_SECONDS = 0.8
+"""How long the peer's status is reused, so that the load on the link does not grow with the number of browsers."""
+_HEADERS = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline';"
+    " connect-src 'self'; img-src data:",
+    "X-Content-Type-Options": "nosniff",
+}
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+def _parse_host(header: str) -> str:
+    """Return the host of a ``Host`` header, without the port and the brackets of an IPv6 address."""
+    try:
+        return split_address(header, default_port=80, brackets=True).host
+    except ValueError:
+        return header
+
+
+class WebServer:
+    """The web UI of an array. Without a token, it has no authentication. ``peer_url`` is the peer's web UI, or "".
+
+    ``query_peer`` returns the peer's volumes and sessions through the replication link, or raises UserError.
+    """
+
+    def __init__(self, array: Array, peer_url: str, query_peer: Callable[[], Awaitable[Any]]) -> None:
+        self._array = array
+        self._query_peer = query_peer
+        self._peer_lock = asyncio.Lock()
+        self._peer_status: Any = None
+        self._peer_status_expiry = 0.0
+        self._peer_url = peer_url.rstrip("/")
+        self._client: aiohttp.ClientSession | None = None
+        self._runner: web.AppRunner | None = None
+        self._listener: asyncio.Server | None = None
+        self._load = load_history.LoadHistory(time.monotonic())
+        self._tasks = BackgroundTasks("web UI")
+
+    async def start(self, address: Address) -> str:
+        """Start listening and return the URL of the web UI. Raises UserError."""
+        self._list_statistics()  # turns them on
+        app = web.Application(middlewares=[self._authenticate])
+        app.add_routes(
+            [
+                web.get("/", self._get_page),
+                web.get("/status.json", self._get_status),
+                web.get("/load.json", self._get_load),
+                web.get("/metrics", self._get_metrics),
+            ]
+        )
+        self._runner = web.AppRunner(app, access_log=None, handle_signals=False)
+        await self._runner.setup()
+        assert self._runner.server is not None
+        try:
+            self._listener = await listen_http(self._runner.server, *address)
+        except OSError as error:
+            await self.stop()
+            raise UserError(
+                f"web UI at {address} (http.listen, --http): cannot listen: {error.strerror}",
+                fix=fix_for_listening(error),
+            ) from None
+        host, port = self._listener.sockets[0].getsockname()[:2]
+        self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
+        self._tasks.add(asyncio.create_task(self._sample_load_forever()))
+        return f"http://{Address(host, port)}/"
+
+    def _list_statistics(self) -> dict[str, IoStatistics]:
+        return {name: enable_statistics(volume.unit) for name, volume in self._array.volumes.items()}
+
+    async def _sample_load_forever(self) -> None:
+        while True:
+            await asyncio.sleep(load_history.SAMPLE_SECONDS)
+            peer = self._array.peer
+            traffic = None if peer is None else peer.link.traffic
+            self._load.sample(time.monotonic(), time.time(), self._list_statistics(), traffic)
+
+    @property
+    def _token(self) -> Secret | None:
+        return self._array.secrets.web_token
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+        if self._listener is not None:
+            self._listener.close()
+        if self._runner is not None:
+            await self._runner.cleanup()
+        if self._client is not None:
+            await self._client.close()
+
+    @web.middleware
+    async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        refusal = self._refuse(request)
+        response = await handler(request) if refusal is None else refusal
+        response.headers.update(_HEADERS)
+        return response
+
+    def _refuse(self, request: web.Request) -> web.Response | None:
+        """Return the response to a request that has an unknown ``Host`` or lacks the password, and otherwise None.
+
+        The check of ``Host`` prevents DNS rebinding. A request with the password is exempt, because a browser sends a
+        password only to the name for which it was entered, and an unknown name never gets the prompt.
+        """
+        if self._token is not None and has_token(request.headers.get("Authorization", ""), self._token):
+            return None
+        config, name = self._array.config.web, _parse_host(request.headers.get("Host", "localhost"))
+        if config is not None and not config.accepts_host(name):
+            fix = "use the IP address, or add the name to http.hosts (or --http-host) and run pairvol config reload"
+            return web.Response(status=421, text=f"{name[:255]!a} is not a known name of this web UI: {fix}\n")
+        if self._token is not None:
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})
+        return None
+
+    async def _get_page(self, request: web.Request) -> web.Response:
+        return web.Response(
+            text=files(__package__).joinpath("page.html").read_text("utf-8"),
+            content_type="text/html",
+        )
+
+    async def _get_metrics(self, request: web.Request) -> web.Response:
+        return web.Response(
+            body=render_metrics(build_status(self._array), self._array.units),
+            content_type="text/plain",
+        )
+
+    async def _get_load(self, request: web.Request) -> web.Response:
+        """Serve the last hour's load of the link, and of the volume in the query parameter ``volume``, or of all."""
+        return web.json_response(self._load.as_json(request.query.get("volume") or None))
+
+    async def _get_status(self, request: web.Request) -> web.Response:
+        """Serve ``/status.json``: this array's status, the latest events, and the peer's status as ``other``.
+
+        The query parameter ``alone`` omits the peer's status. Arrays set it when they query each other, to avoid a
+        loop.
+        """
+        other = {} if "alone" in request.query else {"other": await self._get_peer_status()}
+        status = build_status(self._array) | other  # after the wait for the peer, so that it is current
+        status["events"] = [event.as_json() for event in self._array.history.list_latest(MAX_EVENTS)]
+        return web.json_response(status)
+
+    async def _get_peer_status(self) -> Any:
+        """Return the status from the peer's web UI, else the part of it that the link supplies, else None."""
+        async with self._peer_lock:
+            if time.monotonic() >= self._peer_status_expiry:
+                self._peer_status = await self._fetch_peer_status()
+                if self._peer_status is None:
+                    with suppress(UserError, TimeoutError):
+                        async with asyncio.timeout(_PEER_TIMEOUT_SECONDS):
+                            self._peer_status = await self._query_peer()
+                self._peer_status_expiry = time.monotonic() + _PEER_CACHE_SECONDS
+            return self._peer_status
+
+    async def _fetch_peer_status(self) -> Any:
+        if not self._peer_url or self._client is None:
+            return None
+        token = "" if self._token is None else self._token.value.decode()
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        try:
+            async with self._client.get(f"{self._peer_url}/status.json?alone", headers=headers) as response:
+                return await response.json() if response.status == 200 else None
+        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+            log.debug("%s: %s", self._peer_url, error)
+            return None

@@ -1,0 +1,195 @@
+"""The listener of the witness, the vault, the join service and the API. [IO]
+
+A new connection is *unauthenticated*. It has a deadline, and competes only with other such connections for a place in
+their pool. The service calls :meth:`Client.admit` when the client has proved its identity, which moves it to a second
+pool. Unauthenticated clients therefore cannot evict a client that has a token, nor hold on to memory.
+"""
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from storage_model.options.address import Address
+from storage_model.process.connection_limits import EvictingPool
+from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
+from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, listen
+from target.network.dialer import describe_network_error
+from target.runtime.background_tasks import RunningTasks
+
+log = logging.getLogger("pairvol.network")
+
+AUTHENTICATION_SECONDS = 10.0
+"""The time from a connection to its :meth:`Client.admit`, including the TLS handshake."""
+MAX_AUTHENTICATED_CLIENTS = 256
+_MAX_TASKS = 1024  # an evicted client's request may still be waiting for a stalled disk
+
+
+@dataclass(frozen=True, slots=True)
+class Client:
+    """An accepted connection from the IP address ``host``, which is "" on a Unix socket."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    host: str
+    admit: Callable[[], None]
+    """Ends the deadline and the limits of an unauthenticated client. It may be called repeatedly."""
+
+
+class _Connection:
+    """A socket, and later its transport. Closing it ends the service's reads, but does not cancel its work."""
+
+    def __init__(self, accepted: socket.socket, host: str) -> None:
+        self.socket = accepted
+        self.host = host
+        self.transport: asyncio.Transport | None = None
+        self.is_authenticated = False
+
+    def abort(self) -> None:
+        if self.transport is not None:
+            self.transport.abort()
+        try:
+            self.socket.shutdown(socket.SHUT_RDWR)  # interrupts a handshake, which has no transport yet
+        except OSError:  # already disconnected
+            return
+
+
+class Listener:
+    """The connections of the service ``name``, for each of which ``serve`` runs until it returns.
+
+    ``serve`` may raise OSError, EOFError or ValueError to close the connection. ``get_context`` returns the TLS context
+    for a new connection, or None for plain text. A client first sends ``preamble``, if the port is shared with another
+    protocol. ``buffer_bytes`` is the limit of each StreamReader.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        serve: Callable[[Client], Awaitable[None]],
+        get_context: Callable[[], ssl.SSLContext | None],
+        *,
+        preamble: bytes = b"",
+        buffer_bytes: int = 64 << 10,
+    ) -> None:
+        self._name = name
+        self._serve = serve
+        self._get_context = get_context
+        self._preamble = preamble
+        self._buffer_bytes = buffer_bytes
+        self._server: asyncio.Server | None = None
+        self._tasks = RunningTasks()
+        self._connections: set[_Connection] = set()
+        self._unauthenticated = EvictingPool[_Connection](*HTTP_CONNECTION_LIMITS)
+        self._authenticated = EvictingPool[_Connection](MAX_AUTHENTICATED_CLIENTS, MAX_AUTHENTICATED_CLIENTS)
+        self._failures = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
+
+    async def listen(self, address: Address) -> Address:
+        """Listen at ``address`` instead of the previous one, and return it with its bound port. Raises OSError."""
+        self.stop_listening()
+        self._server = await listen(lambda: _Detach(self.accept), *address)
+        return Address(address.host, self._server.sockets[0].getsockname()[1])
+
+    async def listen_on_socket(self, bound: socket.socket) -> None:
+        """Listen on a bound Unix socket."""
+        self.stop_listening()
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(lambda: _Detach(self.accept), sock=bound, backlog=1024)
+
+    def stop_listening(self) -> None:
+        """Close the listening socket. Established connections continue."""
+        if self._server is not None:
+            self._server.close()
+        self._server = None
+
+    def accept(self, accepted: socket.socket) -> None:
+        """Serve a connected socket from which nothing has been read, and close it."""
+        try:
+            host = "" if accepted.family is socket.AF_UNIX else str(accepted.getpeername()[0])
+        except OSError:  # already disconnected
+            accepted.close()
+            return
+        if len(self._tasks) >= _MAX_TASKS:
+            accepted.close()
+            return
+        connection = _Connection(accepted, host)
+        self._connections.add(connection)
+        _add_to_pool(self._unauthenticated if host else self._authenticated, connection)
+        task = asyncio.create_task(self._run(connection))
+        task.add_done_callback(lambda _: self._release(connection))
+        self._tasks.add(task)
+
+    def disconnect_all(self) -> None:
+        """Close every connection, as after a change of the credentials."""
+        for connection in self._connections:
+            connection.abort()
+
+    async def stop(self) -> None:
+        """Stop listening, close every connection, and cancel the calls of ``serve``."""
+        self.stop_listening()
+        self.disconnect_all()
+        await self._tasks.stop()
+
+    async def _run(self, connection: _Connection) -> None:
+        deadline = asyncio.get_running_loop().call_later(AUTHENTICATION_SECONDS, connection.abort)
+
+        def admit() -> None:
+            deadline.cancel()
+            if connection.host and not connection.is_authenticated:
+                connection.is_authenticated = True
+                self._unauthenticated.discard(connection.host, connection)
+                _add_to_pool(self._authenticated, connection)
+
+        try:
+            reader, writer = await self._open_streams(connection)
+            await self._serve(Client(reader, writer, connection.host, admit))
+        except ssl.SSLError as error:
+            if self._failures.should_log(connection.host):
+                text = "%s: client %s: TLS failed (%s); if that is a site, it lacks the current token"
+                log.warning(text, self._name, connection.host, error.reason)
+        except (OSError, EOFError, ValueError) as error:
+            log.debug("%s: connection from %s ended: %s", self._name, connection.host, describe_network_error(error))
+        finally:
+            deadline.cancel()
+
+    async def _open_streams(self, connection: _Connection) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        loop = asyncio.get_running_loop()
+        expected = self._preamble
+        while expected:  # consumes exactly the preamble, so that TLS gets the rest
+            data = await loop.sock_recv(connection.socket, len(expected))
+            if not data or not expected.startswith(data):
+                raise ValueError("another protocol")
+            expected = expected.removeprefix(data)
+        reader = asyncio.StreamReader(self._buffer_bytes)
+        protocol = asyncio.StreamReaderProtocol(reader)
+        context = self._get_context()
+        transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection.socket.dup(), ssl=context)
+        connection.transport = transport
+        return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
+
+    def _release(self, connection: _Connection) -> None:
+        connection.abort()
+        connection.socket.close()
+        self._connections.remove(connection)
+        self._unauthenticated.discard(connection.host, connection)
+        self._authenticated.discard(connection.host, connection)
+
+
+def _add_to_pool(pool: EvictingPool[_Connection], connection: _Connection) -> None:
+    if (evicted := pool.add(connection.host, connection)) is not None:
+        evicted.abort()
+
+
+class _Detach(asyncio.Protocol):
+    """A protocol that passes a duplicate of its socket to ``accept`` before any data is read."""
+
+    def __init__(self, accept: Callable[[socket.socket], None]) -> None:
+        self._accept = accept
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        try:
+            self._accept(transport.get_extra_info("socket").dup())
+        except OSError as error:  # out of descriptors
+            log.debug("connection failed: %s", error)
+        transport.close()

@@ -1,0 +1,58 @@
+"""The TLS context of every connection between pairvol's own programs. [IO]
+
+All of them use TLS 1.3, and none checks host names, because an address may change or be translated. A client
+identifies its server by a certificate that it trusts, or by the fingerprint in a token.
+"""
+
+import os
+import ssl
+from pathlib import Path
+
+from target.network.key_pair import KeyPair
+
+_MFD_CLOEXEC = 1
+
+
+def create_context(*, is_server: bool, own: KeyPair | None = None, trusted: str | None = None) -> ssl.SSLContext:
+    """Return a context that presents ``own``. Raises ssl.SSLError or ValueError.
+
+    With ``trusted``, which has certificates in PEM format, the other end must present one of them, or one that they
+    have signed. Otherwise a server requests no certificate, and a client must compare the fingerprint.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE if trusted is None else ssl.CERT_REQUIRED
+    if is_server:
+        context.num_tickets = 0  # no session resumption: every connection is fully authenticated
+    if own is not None:
+        load_key_pair(context, own)
+    if trusted is not None:
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        context.load_verify_locations(cadata=trusted)
+    return context
+
+
+def load_key_pair(context: ssl.SSLContext, own: KeyPair) -> None:
+    """Make ``context`` present ``own``. Raises ssl.SSLError or OSError.
+
+    The ssl module reads keys only from files. An anonymous file keeps the key off the disk, which may be full.
+    """
+    import ctypes  # conda-forge's builds of Python lack os.memfd_create
+
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(b"pairvol-key", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    with open(descriptor, "wb", buffering=0) as file:
+        file.write(f"{own.certificate}\n{own.private_key}".encode())
+        context.load_cert_chain(f"/proc/self/fd/{descriptor}", password="")
+
+
+def read_pem(file: str) -> str:
+    """Return the text of a PEM file, without the characters that are not ASCII, as in a comment. Raises OSError."""
+    return Path(file).read_text(encoding="ascii", errors="ignore")
+
+
+def read_key_pair(certificate_file: str, private_key_file: str) -> KeyPair:
+    """Return the contents of two PEM files. Raises OSError."""
+    return KeyPair(read_pem(certificate_file), read_pem(private_key_file))
