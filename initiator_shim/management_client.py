@@ -8,6 +8,7 @@ from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.errors import UserError
 from storage_model.formats import from_json_value
 from storage_model.management.command import CommandSpec, RequestT, ResultT
+from storage_model.management.progress import Progress
 from storage_model.protocol.management import (
     MANAGEMENT_LUN,
     MAX_REPLY_BYTES,
@@ -26,7 +27,7 @@ async def run_command(
     executor: CommandExecutor,
     request: ManagementRequest,
     timeout: float = 10.0,
-    on_progress: Callable[[str], None] = lambda line: None,
+    on_progress: Callable[[Progress], None] = lambda progress: None,
 ) -> JsonObject:
     """Run a command in the array, however long it takes, and return its result.
 
@@ -47,8 +48,8 @@ async def run_command(
             reply = ManagementReply.decode(outcome.data_in)
         except (SessionError, ValueError) as error:
             raise SessionError(f"{error}; the command may be incomplete, so repeat it") from None
-        for line in reply.progress:
-            on_progress(line)
+        for progress in reply.progress:
+            on_progress(progress)
         if reply.error is not None:
             raise reply.error.to_error()
         if reply.result is not None:

@@ -2,16 +2,17 @@
 
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
+from storage_model.management.progress import Progress
 
 
 class JobInfo(Message, frozen=True):
-    """A running command. ``started_at`` is in Unix seconds, and ``progress`` is its latest progress line, or ""."""
+    """A running command. ``started_at`` is in Unix seconds, and ``progress`` is its latest report, if it has one."""
 
     id: int
     command: str
     origin: str
     started_at: float
-    progress: str
+    progress: Progress | None
     has_lock: bool
     is_cancelled: bool
 

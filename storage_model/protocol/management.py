@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.formats import Message, required
+from storage_model.management.progress import Progress
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
 from storage_model.standards.iscsi_codes import lun_from_bytes
 
@@ -64,8 +65,8 @@ class Failure(Message, frozen=True):
 
 
 class ManagementReply(Message, frozen=True):
-    """The progress lines of a job since the previous reply and, if it has ended, its ``result`` or its ``error``."""
+    """The progress of a job since the previous reply and, if it has ended, its ``result`` or its ``error``."""
 
-    progress: tuple[str, ...] = required(())
+    progress: tuple[Progress, ...] = required(())
     result: JsonObject | None = required(None)
     error: Failure | None = required(None)

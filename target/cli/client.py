@@ -3,10 +3,9 @@
 import argparse
 import asyncio
 import json
-import sys
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from dataclasses import KW_ONLY, dataclass
-from functools import partial
 from typing import Any, Generic
 
 from initiator_shim.initiator.transport import IscsiSession
@@ -17,6 +16,7 @@ from storage_model.management.plan import Plan
 from storage_model.protocol.management import JsonObject, ManagementRequest
 from target.cli.command import AddArguments, Command, print_error
 from target.cli.connection import SiteRule, add_connection_arguments, open_session, select_array
+from target.cli.progress_view import ProgressView
 
 Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]
 """A function that executes a command, prints its output and returns the exit status. Raises PairvolError."""
@@ -90,7 +90,8 @@ class Call(Generic[RequestT, ResultT]):
 
     async def run(self, session: IscsiSession, args: argparse.Namespace) -> int:
         try:  # progress goes to standard error, so that standard output has only the result
-            reply = await run_command(session, args.request, args.timeout_seconds, partial(print, file=sys.stderr))
+            with closing(ProgressView()) as view:
+                reply = await run_command(session, args.request, args.timeout_seconds, view.show)
         except asyncio.CancelledError:  # Ctrl-C
             print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
             raise

@@ -14,6 +14,8 @@ class LiveOutput:
 
     def show(self, lines: Sequence[str]) -> None:
         """Replace the previous lines with ``lines``."""
+        if not (lines or self._shown):
+            return
         if self._stream.isatty():
             lines = fit_to_terminal(lines, *shutil.get_terminal_size())
             self._stream.write(redraw(lines, len(self._shown)))

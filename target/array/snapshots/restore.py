@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
+from storage_model.management.progress import Progress
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.volumes import ServedVolumes
@@ -52,6 +53,12 @@ class Restore:
     @property
     def label(self) -> str:
         return f"snapshot {self.records[0].name} of {self.records[0].scope}"
+
+    @property
+    def progress(self) -> Progress:
+        if self.total_bytes is None:
+            return Progress(f"checking {self.label}")
+        return Progress(f"restoring {self.label}", self.done_bytes, self.total_bytes)
 
     async def wait(self) -> None:
         """Wait until the volumes are restored. Cancelling this does not cancel the restore. Raises UserError."""

@@ -7,6 +7,7 @@ from storage_model.management.job import JOB_CANCEL, JOB_LIST, CancelResult, Job
 from target.cli.array_view import format_table
 from target.cli.client import array_command
 from target.cli.connection import SiteRule
+from target.cli.progress_view import format_progress
 
 _CANCEL_EPILOG = """\
 The job's changes so far stay, as after a crash, and repeating its command completes them. A copy that it has started
@@ -15,7 +16,8 @@ continues; pairvol pair split stops that.
 
 
 def _describe_state(job: JobInfo) -> str:
-    facts = ("cancelled" if job.is_cancelled else "", "holds the lock" if job.has_lock else "", job.progress)
+    progress = "" if job.progress is None else format_progress(job.progress)
+    facts = ("cancelled" if job.is_cancelled else "", "holds the lock" if job.has_lock else "", progress)
     return "; ".join(filter(None, facts)) or "running"
 
 

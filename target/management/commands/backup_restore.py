@@ -23,8 +23,9 @@ from storage_model.management.backup import (
 )
 from storage_model.management.catalog import VolumeSettings
 from storage_model.management.plan import Plan
+from storage_model.management.progress import Progress
 from storage_model.management.snapshot import RestoreRequest
-from storage_model.options.sizes import format_bytes, format_exact_size
+from storage_model.options.sizes import format_exact_size
 from storage_model.snapshot import RestoreSize, SnapshotKind, SnapshotState
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import check_consistent
@@ -100,8 +101,8 @@ async def _find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPo
 async def _download(
     context: Context, vault: VaultAccess, point: RecoveryPoint, targets: Mapping[str, VolumeImage | SnapshotImage]
 ) -> None:
-    def describe_progress() -> str:
-        return f"copying {_describe(point)}: {format_bytes(copier.done_bytes)} of {format_bytes(copier.total_bytes)}"
+    def describe_progress() -> Progress:
+        return Progress(f"copying {_describe(point)}", copier.done_bytes, copier.total_bytes)
 
     await report_while(context, download(vault, point, targets, copier := Copier()), describe_progress)
 

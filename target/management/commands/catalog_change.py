@@ -63,7 +63,7 @@ class CatalogChange:
             try:
                 await publish_outline(context.array, context.catalog)
             except StoreUnreachable as error:
-                context.progress(f"warning: the witness cannot pass this change to {self.absent_site} yet: {error}")
+                context.note(f"warning: the witness cannot pass this change to {self.absent_site} yet: {error}")
 
     async def remove_volume(self, name: str, entry: VolumeEntry) -> None:
         """Commit an ``entry`` that has a removal. If the peer is connected, wait until it has ended."""

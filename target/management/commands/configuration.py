@@ -71,7 +71,7 @@ async def build_profile(context: Context, request: Request) -> Profile:
         try:
             arrays.append(await context.peer.run(read_account, Request()))
         except UserError as error:
-            context.progress(f"warning: the profile lacks {context.array.config.peer_site_name}: {error}")
+            context.note(f"warning: the profile lacks {context.array.config.peer_site_name}: {error}")
     return Profile(tuple(arrays))
 
 

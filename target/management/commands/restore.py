@@ -19,7 +19,6 @@ from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
-from target.array.snapshots.restore import Restore
 from target.management.commands.snapshots import (
     check_disks_respond,
     check_names,
@@ -250,16 +249,10 @@ async def _restore(context: Context, request: RestoreRequest, pairs: RestoredPai
 
     records = find_snapshot(context.array, request.name, request.snapshot)
     restore = context.array.restores.start(records, check_hosts, keeps_wwids=request.keep_wwid)
-    await report_while(context, restore.wait(), lambda: _describe_progress(restore))
+    await report_while(context, restore.wait(), lambda: restore.progress)
     if restore.total_bytes is None:
         raise UserError(f"{restore.label} was not restored: an earlier restore was ending", fix="repeat the command")
     return restore.total_bytes
-
-
-def _describe_progress(restore: Restore) -> str:
-    if restore.total_bytes is None:
-        return f"checking {restore.label}"
-    return f"restoring {restore.label}: {format_bytes(restore.done_bytes)} of {format_bytes(restore.total_bytes)}"
 
 
 @asynccontextmanager

@@ -34,8 +34,9 @@ from storage_model.management.backup import (
 from storage_model.management.catalog import BackupSchedule, Schedule, SnapshotSchedule
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.progress import Progress
 from storage_model.management.snapshot import SnapshotListRequest
-from storage_model.options.sizes import format_bytes, parse_copy_rate
+from storage_model.options.sizes import parse_copy_rate
 from storage_model.options.token import VaultToken
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
 from target.array.served_volume import ServedVolume
@@ -225,10 +226,10 @@ async def _run(context: Context, request: BackupRequest) -> RecoveryPoint:
 
 
 async def _wait_for_point(context: Context, job: BackupJob, overridden: VaultPosition | None) -> RecoveryPoint:
-    def describe_progress() -> str:
-        if not (status := job.status).total_bytes:
-            return f"waiting for {status.vault}"
-        return f"backing up {job.name}: {format_bytes(status.done_bytes)} of {format_bytes(status.total_bytes)}"
+    def describe_progress() -> Progress:
+        status = job.status
+        text = f"backing up {job.name}" if status.total_bytes else f"waiting for {status.vault}"
+        return Progress(text, status.done_bytes, status.total_bytes or 0)
 
     try:
         return await report_while(context, job.run_now(overridden), describe_progress)

@@ -10,6 +10,7 @@ from typing import TypeVar
 from storage_model.errors import UserError
 from storage_model.management.command import ResultT
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from storage_model.management.progress import Progress
 from storage_model.management.snapshot import (
     SNAPSHOT_CREATE,
     SNAPSHOT_DELETE,
@@ -80,7 +81,7 @@ def describe_wwid_loss(pair: str) -> Loss:
     return Loss(LossKind.HOST_DISK, f"the hosts of pair {pair} get older data, under a new WWID, and must rescan")
 
 
-async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], str]) -> T:
+async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], Progress | str]) -> T:
     """Await ``work``, and meanwhile send the operator the result of ``describe`` at intervals."""
 
     async def report() -> None:

@@ -61,7 +61,7 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
         except UserError as error:
             raise error.followed_by("nothing was changed") from None
         for line in failed:
-            context.progress(f"warning: {line}")
+            context.note(f"warning: {line}")
         context.progress("both sites reach the same witness")
         await change.commit(lambda catalog: replace(catalog, witness=request), WITNESS)
 

@@ -13,6 +13,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Message, from_json_value, to_json_value
 from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, Request, RequestT, ResultT
 from storage_model.management.plan import Plan, SpaceNeed
+from storage_model.management.progress import Progress
 from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import DropIns, Reloader
@@ -132,15 +133,15 @@ class Context:
     """The environment of one command, or of one step that the peer has requested.
 
     ``origin`` describes who entered the command, and where. ``is_local`` is True for a session on the admin socket.
-    ``progress`` sends one line to the operator. A command that changes anything holds :meth:`this_site` or
-    :meth:`both_sites`, and leaves that block before a long wait. A step runs under the lock of its command.
+    A command that changes the configuration holds :meth:`this_site` or :meth:`both_sites`, and leaves that block before
+    a long wait. A step runs under the lock of its command.
     """
 
     array: Array
     reloader: Reloader
     origin: str
     is_local: bool
-    progress: Callable[[str], None]
+    _send: Callable[[Progress], None]
     job: Job
     jobs: Jobs
     _space: SpaceLedger
@@ -162,6 +163,17 @@ class Context:
     @property
     def origin_for_peer(self) -> str:
         return f"{self.origin} at {self.site}"
+
+    def progress(self, progress: Progress | str) -> None:
+        """Make ``progress`` the state of the job, and send it to the operator. A text is progress without amounts."""
+        progress = Progress(progress) if isinstance(progress, str) else progress
+        if progress != self.job.progress:
+            self.job.progress = progress
+            self._send(progress)
+
+    def note(self, text: str) -> None:
+        """Send the operator a warning or a remark, which later progress does not replace."""
+        self._send(Progress(text, is_note=True))
 
     async def present(self, plan: Plan) -> None:
         """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.
@@ -335,14 +347,14 @@ class Wait:
         """The time since the last :meth:`pause` that ``has_advanced``, or else since the start."""
         return self._clock() - self._advanced_at
 
-    async def pause(self, text: str, *, has_advanced: bool = False) -> None:
-        """Sleep until the next poll. If a progress line is due, send ``text`` to the operator."""
+    async def pause(self, progress: Progress | str, *, has_advanced: bool = False) -> None:
+        """Sleep until the next poll. If a progress line is due, send ``progress`` to the operator."""
         now = self._clock()
         if has_advanced:
             self._advanced_at = now
         if now - self._reported_at >= PROGRESS_SECONDS:
             self._reported_at = now
-            self._progress(text)
+            self._progress(progress)
         await asyncio.sleep(self._delay_seconds)
         self._delay_seconds = min(self._delay_seconds + MIN_POLL_SECONDS, MAX_POLL_SECONDS)
 

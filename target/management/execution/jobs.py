@@ -9,13 +9,14 @@ from dataclasses import dataclass, field
 
 from storage_model.errors import UserError
 from storage_model.management.job import JobInfo
+from storage_model.management.progress import Progress
 
 LOCK_TIMEOUT_SECONDS = 60.0
 
 
 @dataclass(eq=False, slots=True)
 class Job:
-    """A running command. ``progress`` is its latest progress line, and ``cancelled_by`` the origin of a cancellation.
+    """A running command. ``progress`` is its latest report, and ``cancelled_by`` the origin of a cancellation.
 
     A cancellation waits while the job changes this array, because only a restart would repair half of such a change.
     """
@@ -23,7 +24,7 @@ class Job:
     command: str
     origin: str
     started_at: float = field(default_factory=time.time)
-    progress: str = ""
+    progress: Progress | None = None
     cancelled_by: str | None = None
     task: "asyncio.Task[object] | None" = None
     _protection: int = 0

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import os
-from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -12,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 from storage_model.errors import CheckCondition, NotConfirmed, PairvolError, UnknownName, UserError
 from storage_model.management.events import make_printable
+from storage_model.management.progress import Progress
 from storage_model.management.snapshot import SnapshotInfo, SnapshotListRequest
 from storage_model.protocol.management import (
     FIND_ADMIN_SOCKET,
@@ -62,17 +62,17 @@ class _Outbox:
     """The output of a session's job. ``has_news`` is set while there is progress or an outcome to fetch."""
 
     job: Job
-    progress: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_UNSENT_PROGRESS_LINES))
+    progress: list[Progress] = field(default_factory=list)
     result: JsonObject | None = None
     error: UserError | None = None
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def report(self, line: str) -> None:
-        """Queue a progress line, unless it repeats the previous one."""
-        if line != self.job.progress:
-            self.job.progress = line
-            self.progress.append(line)
-            self.has_news.set()
+    def report(self, progress: Progress) -> None:
+        """Queue ``progress``. A full queue drops its oldest entry that is not a note."""
+        if len(self.progress) >= MAX_UNSENT_PROGRESS_LINES:
+            self.progress.remove(min(self.progress, key=lambda each: each.is_note))
+        self.progress.append(progress)
+        self.has_news.set()
 
 
 @dataclass(slots=True)
@@ -157,7 +157,7 @@ class ManagementService:
         return (await list_snapshots.function(self.new_context("a schedule"), SnapshotListRequest(name))).snapshots
 
     def new_context(
-        self, origin: str, *, is_local: bool = False, progress: Callable[[str], None] = lambda line: None
+        self, origin: str, *, is_local: bool = False, progress: Callable[[Progress], None] = lambda each: None
     ) -> Context:
         job = Job("a command", origin)
         return Context(

@@ -118,7 +118,7 @@ async def test_file_of_a_volume_that_has_left_the_list_can_be_added_again(
     await has_removed.wait()
     assert [each["name"] for each in (await site.run("volume list"))["volumes"]] == ["old"]
     monkeypatch.setattr(context, "PROGRESS_DELAY_SECONDS", 0.05)
-    site.context = replace(site.context, progress=lambda line: may_end.set())  # the command reports that it waits
+    site.context = replace(site.context, _send=lambda progress: may_end.set())  # the command reports that it waits
     try:
         await site.run("volume add", name="new", size="1M", file=str(site.state / "db.img"))
     finally:

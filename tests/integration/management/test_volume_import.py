@@ -106,7 +106,7 @@ async def test_missing_qemu_img_is_explained_and_an_unfinished_import_leaves_not
         wrapper.chmod(0o755)
 
     async def list_imports() -> list[int]:
-        return [each["id"] for each in (await site.manage("job list"))["jobs"] if "importing" in each["progress"]]
+        return [each["id"] for each in (await site.manage("job list"))["jobs"] if "importing" in str(each["progress"])]
 
     async with running(site):
         with pytest.raises(UserError, match="apt install qemu-utils"):

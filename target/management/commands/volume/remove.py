@@ -96,7 +96,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
             kept_at = tuple(site.facts.serial for site, each in replicas if not each.is_managed)
             await _unpair(change, name, replicas, Removal(kept_at, request.erase, dead_hosts, ended_schedules=emptied))
         if emptied:
-            context.progress(f"the schedules of {', '.join(emptied)} have ended")
+            context.note(f"the schedules of {', '.join(emptied)} have ended")
     stores = (
         RemovedStore(
             site.facts.name,
