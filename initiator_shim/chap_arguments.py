@@ -24,11 +24,6 @@ def add_chap_arguments(parser: "argparse._ActionsContainer", *, is_brief: bool =
         parser.add_argument(flag, metavar=metavar, help=argparse.SUPPRESS if is_hidden else text)
 
 
-def omit_chap_arguments(parser: argparse.ArgumentParser) -> None:
-    """Give the CHAP options their defaults, for a command that logs in without an account."""
-    parser.set_defaults(**{flag[2:].replace("-", "_"): None for flag in _OPTION_HELP})
-
-
 def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
     """Load the credentials that the CHAP options specify. Returns None without --chap-user. Raises UserError."""
     own = load_account("--chap", args.chap_user, args.chap_secret_file, args.chap_secret_env)

@@ -8,6 +8,7 @@ Reject or a Login Response.
 import difflib
 import errno
 from collections.abc import Iterable
+from enum import StrEnum, auto
 
 from storage_model.standards.scsi_sense_codes import format_sense
 
@@ -18,17 +19,37 @@ class PairvolError(Exception):
     """Base class of the errors in this module."""
 
 
+class ErrorCode(StrEnum):
+    """The class of an error, for programs. ``target/docs/api.md`` explains the values, which never change."""
+
+    REFUSED = auto()
+    INVALID_REQUEST = auto()
+    NOT_FOUND = auto()
+    NEEDS_FORCE = auto()
+    PEER_UNAVAILABLE = auto()
+    UNFINISHED = auto()
+    BUSY = auto()
+    CANCELLED = auto()
+    UNAUTHORIZED = auto()
+    FORBIDDEN = auto()
+    UNREACHABLE = auto()
+    INTERNAL = auto()
+
+
 class UserError(PairvolError):
     """An error in the configuration or in a command, which is reported as one line: ``problem; fix``.
 
     ``problem`` names the option or key and the bad value. ``fix`` is an instruction, or "" if the problem states the
-    valid input. The architecture rule ``errors_have_a_fix`` checks that.
+    valid input. The architecture rule ``errors_have_a_fix`` checks that. ``code`` defaults to that of the class.
     """
 
-    def __init__(self, problem: str, *, fix: str = "") -> None:
+    code = ErrorCode.REFUSED
+
+    def __init__(self, problem: str, *, fix: str = "", code: ErrorCode | None = None) -> None:
         super().__init__(f"{problem}; {fix}" if fix else problem)
         self.problem = problem
         self.fix = fix
+        self.code = code or self.code
 
     @staticmethod
     def of(error: Exception) -> "UserError":
@@ -37,15 +58,17 @@ class UserError(PairvolError):
 
     def within(self, context: str) -> "UserError":
         """Return this error with ``context``, such as a file or a site, before its problem."""
-        return UserError(f"{context}: {self.problem}", fix=self.fix)
+        return UserError(f"{context}: {self.problem}", fix=self.fix, code=self.code)
 
     def followed_by(self, *remarks: str) -> "UserError":
         """Return this error with ``remarks``, such as further steps, after its fix."""
-        return UserError(self.problem, fix="; ".join(filter(None, (self.fix, *remarks))))
+        return UserError(self.problem, fix="; ".join(filter(None, (self.fix, *remarks))), code=self.code)
 
 
 class UnknownName(UserError):
     """This site has no volume ``name`` or, if ``snapshot`` is given, no such snapshot of it. The other site may."""
+
+    code = ErrorCode.NOT_FOUND
 
     def __init__(self, problem: str, name: str, snapshot: str | None = None) -> None:
         super().__init__(problem)
@@ -55,6 +78,8 @@ class UnknownName(UserError):
 
 class NotConfirmed(UserError):
     """The refusal of a command that has losses, but lacks ``--force``."""
+
+    code = ErrorCode.NEEDS_FORCE
 
 
 class LocalProtocolError(PairvolError):

@@ -90,6 +90,14 @@ class IscsiSession:
                 host, port = parse_redirection(moved.address)
         raise SessionLost("too many login redirects")
 
+    @property
+    def tcp_ends(self) -> tuple[Address, Address]:
+        """The addresses of the initiator and of the portal."""
+        assert self._transport is not None
+        own = self._transport.get_extra_info("sockname")
+        peer = self._transport.get_extra_info("peername")
+        return Address(*own[:2]), Address(*peer[:2])
+
     async def _log_in(self, host: str, port: int, deadline: float) -> None:
         address = host if host.startswith("/") else f"{host}:{port}"
         try:

@@ -10,6 +10,7 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_status import PairStatus
 
 OK, NOT_REACHED, USER_ERROR, INTERRUPTED = 0, 1, 2, 130
+UNREACHABLE = 3
 
 # Names from the CCI command reference.
 EX_CMDRJE = 221

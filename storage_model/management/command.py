@@ -7,6 +7,8 @@ from storage_model.formats import Message
 
 DRY_RUN, FORCE = "dry_run", "force"
 """The boolean arguments that each command accepts besides its request, unless it is read-only."""
+IS_CHANGED = "is_changed"
+"""The key that the array adds to the result of such a command. It is False if the plan was empty."""
 
 
 class Request(Message, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""The declarations of ``reload``, ``config show``, ``profile``, ``site set --portal`` and ``health``."""
+"""The declarations of ``reload``, ``config show``, ``site set --portal`` and ``health``."""
 
 from storage_model.formats import Message
 from storage_model.health.report import Health
@@ -11,21 +11,6 @@ class ReloadResult(Message, frozen=True):
 
     site: str
     changes: tuple[str, ...]
-
-
-class ProfileEntry(Message, frozen=True):
-    """One array of a profile, with the administrator's account."""
-
-    site: str
-    url: str
-    chap_user: str
-    chap_secret: str
-
-
-class Profile(Message, frozen=True):
-    """A profile of the CLI, with this array first."""
-
-    arrays: tuple[ProfileEntry, ...]
 
 
 class PortalSetRequest(Request, frozen=True):
@@ -48,6 +33,5 @@ class PortalSetResult(Message, frozen=True):
 
 RELOAD = CommandSpec("config reload", Request, ReloadResult)
 CONFIG_SHOW = CommandSpec("config show", Request, JsonObject, is_read_only=True)
-PROFILE = CommandSpec("config profile", Request, Profile, is_read_only=True, local_only=True)
 HEALTH = CommandSpec("health", Request, Health, is_read_only=True)
 PORTAL_SET = CommandSpec("site set --portal", PortalSetRequest, PortalSetResult)

@@ -47,6 +47,10 @@ class Plan(Message, frozen=True):
     losses: tuple[Loss, ...] = ()
     space: tuple[SpaceNeed, ...] = ()
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self.actions or self.losses)
+
     def __add__(self, other: "Plan") -> "Plan":
         actions, losses = dict.fromkeys(self.actions + other.actions), dict.fromkeys(self.losses + other.losses)
         return Plan(tuple(actions), tuple(losses), self.space + other.space)

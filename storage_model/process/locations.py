@@ -6,7 +6,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 ADMIN_SOCKET = "admin.sock"
-"""The Unix socket on which the array accepts iSCSI sessions of local administrators."""
+"""The Unix socket on which the array serves the HTTP API to local administrators."""
+ISCSI_SOCKET = "iscsi.sock"
+"""The Unix socket on which it accepts their iSCSI sessions, for ``pairvol cci`` and ``pairvol fault``."""
 SYSTEM_STATE_DIR = Path("/var/lib/pairvol")
 LOCK_FILE = "lock"
 """The file that an array locks, because NFS cannot lock directories. It names the configuration file, if any."""

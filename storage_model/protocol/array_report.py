@@ -70,3 +70,5 @@ class ArrayReport(Message, frozen=True):
     health: Health = Health()
     is_read_only: bool = False
     """True if the access rule of the requester is read-only."""
+    state_dir: str = ""
+    """The directory of the admin socket, or "" if the array has none or the requester is a host."""

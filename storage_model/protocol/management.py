@@ -1,72 +1,70 @@
-"""Wire format of the management commands, such as ``pairvol volume add``.
+"""Wire format of the HTTP API, which carries the management commands, such as ``pairvol volume add``.
 
-They are addressed to a vendor-specific well-known logical unit, so they work on an array without volumes. The CDBs are
-those of ``pair_cdb`` with service action 1Fh, and their data is one UTF-8 JSON object:
+A request is a POST to :func:`command_path`, whose body is a JSON object with the arguments. The response is the result,
+or a :class:`Failure` with the status in ``HTTP_STATUSES``. If the request accepts ``STREAM_TYPE``, the response to an
+admitted command has status 200 instead, and one :class:`StreamLine` per line.
 
-1. PAIR CONTROL OUT sends a :class:`ManagementRequest`, which starts a job. A session has one job at a time.
-2. PAIR CONTROL IN returns a :class:`ManagementReply` as soon as the job has news, or after ``POLL_SECONDS``. The client
-   repeats it until the reply has a result or an error.
-
-A job continues if its session ends.
+A command that changes something continues if its client disconnects.
 """
 
 from typing import Any, TypeAlias
 
-from storage_model.errors import UserError
-from storage_model.formats import Message, required
+from storage_model.errors import ErrorCode, UserError
+from storage_model.formats import Message
 from storage_model.management.progress import Progress
-from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
-from storage_model.standards.iscsi_codes import lun_from_bytes
 
 JsonObject: TypeAlias = dict[str, Any]
 
-MANAGEMENT_LUN = lun_from_bytes(bytes.fromhex("c1ff000000000000"))
-"""Well-known logical unit FFh (SAM-5 4.7.7.5.1), which no standard assigns. REPORT LUNS does not list it."""
-SERVICE_ACTION = 0x1F
+DEFAULT_API_PORT = 3265
+OPENAPI_PATH = "/v1/openapi.json"
+JSON_TYPE = "application/json"
+STREAM_TYPE = "application/x-ndjson"
+SESSION_HEADER = "pairvol-session"
+"""A precondition: the array has an iSCSI session between these two addresses, the initiator's and the portal's."""
 MAX_REQUEST_BYTES = 64 << 10
 MAX_REPLY_BYTES = 8 << 20
-POLL_SECONDS = 1.0
-FIND_ADMIN_SOCKET = "find admin socket"
-"""The only command that needs no role. It returns the state directory to a session from the array's own machine.
+KEEPALIVE_SECONDS = 1.0
+"""The longest pause in a stream."""
 
-On the admin socket it fails unless ``connection`` has the initiator's and the portal's address of an open session.
-"""
+HTTP_STATUSES = {
+    ErrorCode.INVALID_REQUEST: 400,
+    ErrorCode.UNAUTHORIZED: 401,
+    ErrorCode.FORBIDDEN: 403,
+    ErrorCode.NOT_FOUND: 404,
+    ErrorCode.REFUSED: 409,
+    ErrorCode.NEEDS_FORCE: 409,
+    ErrorCode.UNFINISHED: 409,
+    ErrorCode.CANCELLED: 409,
+    ErrorCode.PEER_UNAVAILABLE: 424,
+    ErrorCode.UNREACHABLE: 424,
+    ErrorCode.BUSY: 429,
+    ErrorCode.INTERNAL: 500,
+}
 
 
-def encode_submit(length_bytes: int) -> bytes:
-    """Return the CDB that sends a request of ``length_bytes``."""
-    return bytes((PAIR_CONTROL_OUT, SERVICE_ACTION, *bytes(8), *length_bytes.to_bytes(4), 0, 0))
-
-
-def encode_poll() -> bytes:
-    """Return the CDB that fetches the next reply."""
-    return bytes((PAIR_CONTROL_IN, SERVICE_ACTION, *bytes(8), *MAX_REPLY_BYTES.to_bytes(4), 0, 0))
-
-
-class ManagementRequest(Message, frozen=True):
-    """A command, such as ``volume add``, and its arguments by name."""
-
-    command: str
-    arguments: JsonObject = required({})
+def command_path(name: str) -> str:
+    """Return the path of a command: ``/v1/volume/add``, or ``/v1/site/set/portal`` for ``site set --portal``."""
+    return "/v1/" + "/".join(word.removeprefix("--") for word in name.split())
 
 
 class Failure(Message, frozen=True):
-    """A UserError in a reply."""
+    """An error. ``code`` is stable, whereas the texts are for people."""
 
     problem: str
     fix: str
+    code: ErrorCode = ErrorCode.REFUSED
 
     @classmethod
     def of(cls, error: UserError) -> "Failure":
-        return cls(error.problem, error.fix)
+        return cls(error.problem, error.fix, error.code)
 
     def to_error(self) -> UserError:
-        return UserError(self.problem, fix=self.fix)
+        return UserError(self.problem, fix=self.fix, code=self.code)
 
 
-class ManagementReply(Message, frozen=True):
-    """The progress of a job since the previous reply and, if it has ended, its ``result`` or its ``error``."""
+class StreamLine(Message, frozen=True, omit_defaults=True):
+    """One line of a streamed response. The last has ``result`` or ``error``, and an empty object is a keepalive."""
 
-    progress: tuple[Progress, ...] = required(())
-    result: JsonObject | None = required(None)
-    error: Failure | None = required(None)
+    progress: Progress | None = None
+    result: JsonObject | None = None
+    error: Failure | None = None

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
-from storage_model.process.locations import ADMIN_SOCKET
+from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.management import JsonObject
 from target.array.health import HealthMonitor
@@ -39,7 +39,6 @@ from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
 from target.replication.witness.registers import WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.task import ScsiTask, TaskResult
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.state.lun_identity_store import LunIdentityStore
 from target.state.metadata_store import MetadataStore
@@ -51,18 +50,6 @@ if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
 
 STOP_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a shutdown waits for the replicas to flush before it closes the link
-
-
-class ManagementHandlers(NamedTuple):
-    """The entry points of the management commands, which run above the array."""
-
-    execute_task: Callable[[ScsiTask], TaskResult | None]
-    """Executes a SCSI command for the management LUN, or returns None if there is no such LUN."""
-    execute_call: RpcHandler
-    """Executes a call of the peer."""
-
-
-NO_MANAGEMENT = ManagementHandlers(lambda task: None, reject_call)
 
 
 class Array:
@@ -96,7 +83,6 @@ class Array:
             target_iqn=config.iqn,
             sites=self.sites,
             faults=faults,
-            manage=lambda task: self._management.execute_task(task),
             build_report=self.report,
             audit_pair_control=lambda *command: self.command_log.begin_pair_control(self.portal, *command),
         )
@@ -128,7 +114,7 @@ class Array:
         self.server.transports.append(self.portal)
         list_hosts = partial(list_quorum_hosts, self.portal)
         self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators, list_hosts)
-        self._management: ManagementHandlers = NO_MANAGEMENT
+        self._management: RpcHandler = reject_call
         self._started_at = time.time()
         self._has_crashed = False
 
@@ -199,11 +185,11 @@ class Array:
             config, self._started_at, self.server, self.portal, evaluate, get_used, nexus, self.peer
         )
 
-    async def start(self, management: ManagementHandlers = NO_MANAGEMENT) -> None:
+    async def start(self, management: RpcHandler = reject_call) -> None:
         """Open the volumes, start the pairs and the link, and then listen on the portals.
 
         The portals come last, so that no host reaches a partly started array. On failure, closes everything again and
-        raises UserError, or VolumeError or OSError for an I/O error.
+        raises UserError, or VolumeError or OSError for an I/O error. ``management`` executes the calls of the peer.
         """
         self._management = management
         try:
@@ -231,7 +217,7 @@ class Array:
             for address in group.portals:
                 await self.portal.start(format_address(address), group.tag)
         if self.storage.state_dir is not None:
-            await self.portal.start_admin_socket(self.storage.state_dir / ADMIN_SOCKET)
+            await self.portal.start_unix_socket(self.storage.state_dir / ISCSI_SOCKET)
 
     def configure_portal_groups(self, applied: Collection[PortalGroupConfig] = ()) -> None:
         """Apply the redirections and advertised addresses of the configuration in effect.
@@ -282,7 +268,7 @@ class Array:
         self.storage.close()
 
     async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
-        return await self._management.execute_call(connection, method, message)
+        return await self._management(connection, method, message)
 
     def _publish_pair_status(self, replica: Replica) -> None:
         if self.events is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -81,6 +82,7 @@ def build_array_report(
         peer.link.is_up if peer is not None and sees_all_luns else None,
         peer.missing_pairs if peer is not None and sees_all_luns else (),
         replace(health, volumes=summaries),
+        state_dir="" if is_host or config.state_dir is None else os.path.abspath(config.state_dir),
     )
 
 

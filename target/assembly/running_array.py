@@ -1,7 +1,7 @@
 """The assembly of a complete array, which ``pairvol serve``, ``pairvol run`` and the fixtures all use. [IO]
 
-An ``Array`` serves hosts and replicates. This module adds the reloader, the management commands, the schedules, the
-join listener and the web UI. Signals and the tuning of the process are left to the caller.
+An ``Array`` serves hosts and replicates. This module adds the reloader, the management commands and their API, the
+schedules, the join listener and the web UI. Signals and the tuning of the process are left to the caller.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ from functools import partial
 from importlib import import_module
 
 from storage_model import checksum
+from storage_model.process.locations import ADMIN_SOCKET
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
 from target.array.reload import Reloader
@@ -28,6 +29,7 @@ DEFERRED_MODULES = (
     "target.ceph.gateway_unit",
     "target.ceph.rbd_snapshots",
     "target.management.reconcile.reconciler",
+    "target.management.services.api.server",
     "target.management.services.join_service",
     "target.management.commands.table",
     "target.array.served_pair",
@@ -42,8 +44,7 @@ def import_deferred_modules() -> None:
     """Import the modules that a scratch array loads only on demand, because imports are most of its start time.
 
     A *scratch array* has neither a configuration file nor a state directory, and is typically started for one test. It
-    never has a peer or pairs, and imports the management commands when the first one arrives, and CRC32C at the first
-    digest.
+    never has a peer or pairs, nor the API, and imports CRC32C at the first digest.
 
     Every other array imports all of these modules before it serves hosts. A later import would block the event loop,
     and after an in-place upgrade it would mix the code of two versions.
@@ -75,13 +76,14 @@ async def running_array(
         import_deferred_modules()
     running = _open(source, config) if testbed is None else _open_on_testbed(source, config, testbed)
     management = ManagementService(running.array, running.reloader)
-    await running.array.start(management.handlers)
+    await running.array.start(management.execute_call)
     async with AsyncExitStack() as services:
         services.push_async_callback(lambda: running.array.stop(gracefully=running.stops_gracefully))
         services.callback(running.reloader.close)
         tasks = RunningTasks()
         services.push_async_callback(tasks.stop)
         tasks.add(asyncio.create_task(running.reloader.reopen_late_stores()))
+        await services.enter_async_context(_serve_api(running.array, management))
         services.push_async_callback(management.stop)
         management.start()
         if testbed is not None:
@@ -106,6 +108,22 @@ def _open_on_testbed(source: ConfigSource, config: ArrayConfig, testbed: Testbed
     reloader = Reloader(array, lambda file, drop_ins: testbed.amend(source.build(file, drop_ins)), source.read_file)
     testbed.attach(array, reloader)
     return RunningArray(array, reloader)
+
+
+@asynccontextmanager
+async def _serve_api(array: Array, management: ManagementService) -> AsyncIterator[None]:
+    """Serve the HTTP API, which needs a state directory, until the block ends."""
+    if array.storage.state_dir is None:
+        yield
+        return
+    from target.management.services.api.server import ApiServer  # see import_deferred_modules
+
+    server = ApiServer(array, management)
+    try:
+        await server.listen_on_admin_socket(array.storage.state_dir / ADMIN_SOCKET)
+        yield
+    finally:
+        await server.stop()
 
 
 @asynccontextmanager

@@ -4,7 +4,8 @@ import argparse
 from collections.abc import Sequence
 from pathlib import PurePath
 
-from storage_model.errors import UserError, did_you_mean
+from initiator_shim.pair_control.exit_codes import USER_ERROR
+from storage_model.errors import ErrorCode, UserError, did_you_mean
 from target.cli.command import Command
 from target.cli.parser import OneLineParser
 from target.cli.table import CCI_NAMES, NOUNS, REPLACEMENTS, WORDS, load_commands
@@ -21,7 +22,8 @@ add --force. --dry-run prints its plan.
 exit status (health, run and cci have their own; see their --help):
   0    success
   1    the command has run, but its goal was not reached: a timeout, or replicas that differ
-  2    invalid arguments, a refused command, or the array is unreachable
+  2    invalid arguments, or a refused command
+  3    the array is unreachable
   130  Ctrl-C
 """
 _INFORMATION_FLAGS = ("-h", "--help", "--version")
@@ -32,7 +34,7 @@ class UsageError(UserError):
     """Invalid arguments. Some commands report a result in the usual exit status, and so have another for errors."""
 
     def __init__(self, error: UserError, exit_status: int) -> None:
-        super().__init__(error.problem, fix=error.fix)
+        super().__init__(error.problem, fix=error.fix, code=ErrorCode.INVALID_REQUEST)
         self.exit_status = exit_status
 
 
@@ -52,7 +54,10 @@ def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argpa
     """
     if (name := PurePath(program).name) in CCI_NAMES:
         arguments = ["cci", name, *arguments]
-    words, rest = _split_words(arguments)
+    try:
+        words, rest = _split_words(arguments)
+    except UserError as error:
+        raise UsageError(error, USER_ERROR) from None
     commands = load_commands(*words[:1])
     command = next((each for each in commands if each.name.split() == words), None)
     if command is None:

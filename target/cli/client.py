@@ -1,46 +1,77 @@
-"""Commands that log in to an array, and those among them that the array executes as a whole. [IO]"""
+"""Commands that connect to an array: through its API, or with an iSCSI session. [IO]"""
 
 import argparse
 import asyncio
 import json
+from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Generic
+from typing import Any, Generic, TypeVar
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import decode_result, run_command
 from initiator_shim.pair_control.exit_codes import OK
-from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, RequestT, ResultT
+from storage_model.errors import UserError
+from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
 from storage_model.management.plan import Plan
-from storage_model.protocol.management import JsonObject, ManagementRequest
+from storage_model.protocol.management import JsonObject
+from target.api.client import ApiClient, CannotConnect, decode_result
+from target.cli.arguments import UsageError
 from target.cli.command import AddArguments, Command, print_error
-from target.cli.connection import SiteRule, add_connection_arguments, open_session, select_array
+from target.cli.connection import (
+    SiteRule,
+    add_connection_arguments,
+    is_portal,
+    open_api,
+    open_session,
+    select_array,
+    select_endpoints,
+)
 from target.cli.progress_view import ProgressView
 
+ConnectionT = TypeVar("ConnectionT")
 Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]
-"""A function that executes a command, prints its output and returns the exit status. Raises PairvolError."""
 
 
 @dataclass(frozen=True, slots=True)
-class ClientCommand(Command):
-    """A command that runs on a session with an array.
+class ConnectedCommand(Command, Generic[ConnectionT]):
+    """A command that runs on a connection to an array.
 
+    ``run`` executes it, prints its output and returns the exit status, or raises PairvolError.
     ``add_arguments`` defines the options; their destinations must differ from those of the connection options.
-    ``prepare`` runs before the login, and raises UserError for invalid arguments.
+    ``prepare`` runs before the connection is made, and raises UserError for invalid arguments.
     """
 
-    run: Runner
+    run: Callable[[ConnectionT, argparse.Namespace], Awaitable[int]]
     add_arguments: AddArguments
     prepare: Callable[[argparse.Namespace], object] = lambda args: None
     _: KW_ONLY
-    dry_run: Runner | None = None
-    """The function that replaces ``run`` for --dry-run, if the command changes something without ``array_command``."""
     sites: SiteRule = SiteRule.FIRST
     needs_chosen_site: Callable[[argparse.Namespace], bool] = lambda args: False
     """Returns True for arguments with which ``SiteRule.CHOSEN`` applies instead of ``sites``."""
-    has_own_chap_options: bool = False
-    """True if the CHAP options belong to the command. It then runs on the admin socket, which needs no account."""
+
+    def execute(self, args: argparse.Namespace) -> int:
+        try:
+            self.prepare(args)
+        except UserError as error:
+            raise UsageError(error, self.error_status) from None
+        return asyncio.run(self.log_in_and_run(args))
+
+    def get_site_rule(self, args: argparse.Namespace) -> SiteRule:
+        return SiteRule.CHOSEN if self.needs_chosen_site(args) else self.sites
+
+    @abstractmethod
+    async def log_in_and_run(self, args: argparse.Namespace) -> int:
+        """Run the prepared command on a new connection, and return its exit status. Raises PairvolError."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClientCommand(ConnectedCommand[IscsiSession]):
+    """A command that sends CDBs on an iSCSI session."""
+
+    _: KW_ONLY
+    dry_run: Runner | None = None
+    """The function that replaces ``run`` for --dry-run, if the command changes something."""
     runs_at_peer: Callable[[argparse.Namespace], bool] = lambda args: False
     """Returns True for arguments with which the command goes to --peer instead of --array."""
 
@@ -48,21 +79,40 @@ class ClientCommand(Command):
         self.add_arguments(parser)
         if self.dry_run is not None:
             add_dry_run(parser)
-        add_connection_arguments(parser, has_chap=not self.has_own_chap_options)
-
-    def execute(self, args: argparse.Namespace) -> int:
-        self.prepare(args)
-        return asyncio.run(self.log_in_and_run(args))
-
-    def get_site_rule(self, args: argparse.Namespace) -> SiteRule:
-        return SiteRule.CHOSEN if self.needs_chosen_site(args) else self.sites
+        add_connection_arguments(parser, has_chap=True)
 
     async def log_in_and_run(self, args: argparse.Namespace) -> int:
-        """Run the prepared command on a new session, and return its exit status. Raises PairvolError."""
         array, flag = (args.peer, "--peer") if self.runs_at_peer(args) else (select_array(args), "--array")
-        async with open_session(array, flag, args, self.get_site_rule(args)) as session:
+        async with open_session(array, flag, args) as session:
             run = self.dry_run if self.dry_run is not None and args.dry_run else self.run
             return await run(session, args)
+
+
+@dataclass(frozen=True, slots=True)
+class ApiCommand(ConnectedCommand[ApiClient]):
+    """A command that uses the array's API."""
+
+    _: KW_ONLY
+    run_at_portal: Runner | None = None
+    """The function that replaces ``run`` for an iscsi:// URL. Without it, that array must be on this machine."""
+
+    def declare(self, parser: argparse.ArgumentParser) -> None:
+        self.add_arguments(parser)
+        add_connection_arguments(parser, has_chap=self.run_at_portal is not None)
+
+    async def log_in_and_run(self, args: argparse.Namespace) -> int:
+        *preferred, last = select_endpoints(select_array(args), "--array", args, self.get_site_rule(args))
+        if self.run_at_portal is not None and is_portal(last.url):
+            async with open_session(last.url, "--array", args) as session:
+                return await self.run_at_portal(session, args)
+        for endpoint in preferred:
+            try:
+                async with open_api(endpoint, args) as api:
+                    return await self.run(api, args)
+            except CannotConnect as error:
+                print_error(f"{error.problem}; trying the other site")
+        async with open_api(last, args) as api:
+            return await self.run(api, args)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +127,7 @@ class Call(Generic[RequestT, ResultT]):
     format_result: Callable[[ResultT], str]
     build_request: Callable[[argparse.Namespace], RequestT] | None = None
     exit_status: Callable[[ResultT], int] = lambda result: OK
-    follow: Callable[[IscsiSession, argparse.Namespace, ResultT], Awaitable[None]] | None = None
+    follow: Callable[[ApiClient, argparse.Namespace, ResultT], Awaitable[None]] | None = None
 
     def prepare(self, args: argparse.Namespace) -> None:
         spec = self.spec
@@ -86,21 +136,21 @@ class Call(Generic[RequestT, ResultT]):
         else:
             request = self.build_request(args)
         options = {name: True for name in (DRY_RUN, FORCE) if not spec.is_read_only and getattr(args, name)}
-        args.request = ManagementRequest(spec.name, request.as_json() | options)
+        args.request = request.as_json() | options
 
-    async def run(self, session: IscsiSession, args: argparse.Namespace) -> int:
+    async def run(self, api: ApiClient, args: argparse.Namespace) -> int:
         try:  # progress goes to standard error, so that standard output has only the result
             with closing(ProgressView()) as view:
-                reply = await run_command(session, args.request, args.timeout_seconds, view.show)
+                reply = await api.run(self.spec.name, args.request, view.show)
         except asyncio.CancelledError:  # Ctrl-C
             print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
             raise
-        if DRY_RUN in args.request.arguments:
+        if DRY_RUN in args.request:
             return print_plan(args, decode_result(Plan, reply), is_confirmed=args.force)
         result = decode_result(self.spec.result, reply)
         print_result(args, reply, self.format_result(result))
         if self.follow is not None:
-            await self.follow(session, args, result)
+            await self.follow(api, args, result)
         return self.exit_status(result)
 
 
@@ -112,7 +162,7 @@ def choosing_command(
     *,
     is_read_only: bool = False,
     **options: Any,
-) -> ClientCommand:
+) -> ApiCommand:
     """Return the row of a command whose arguments ``choose`` the call. ``options`` are other fields of the row.
 
     The command has --json and, unless it ``is_read_only``, --dry-run and --force.
@@ -125,10 +175,10 @@ def choosing_command(
             add_force(parser)
         parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
 
-    def run(session: IscsiSession, args: argparse.Namespace) -> Awaitable[int]:
-        return choose(args).run(session, args)
+    def run(api: ApiClient, args: argparse.Namespace) -> Awaitable[int]:
+        return choose(args).run(api, args)
 
-    return ClientCommand(name, help_text, run, add_all_arguments, lambda args: choose(args).prepare(args), **options)
+    return ApiCommand(name, help_text, run, add_all_arguments, lambda args: choose(args).prepare(args), **options)
 
 
 def array_command(
@@ -139,9 +189,9 @@ def array_command(
     build_request: Callable[[argparse.Namespace], RequestT] | None = None,
     exit_status: Callable[[ResultT], int] = lambda result: OK,
     *,
-    follow: Callable[[IscsiSession, argparse.Namespace, ResultT], Awaitable[None]] | None = None,
+    follow: Callable[[ApiClient, argparse.Namespace, ResultT], Awaitable[None]] | None = None,
     **options: Any,
-) -> ClientCommand:
+) -> ApiCommand:
     """Return the row of a command that is one :class:`Call`. ``options`` are other fields of the row."""
     call = Call(spec, format_result, build_request, exit_status, follow)
     return choosing_command(
@@ -159,7 +209,7 @@ def add_dry_run(parser: argparse.ArgumentParser) -> None:
 
 def print_plan(args: argparse.Namespace, plan: Plan, *, is_confirmed: bool = True) -> int:
     """Print the output of --dry-run, and return its exit status."""
-    print_result(args, plan.as_json(), plan.format(is_confirmed=is_confirmed))
+    print_result(args, plan.as_json() | {IS_CHANGED: not plan.is_empty}, plan.format(is_confirmed=is_confirmed))
     return OK
 
 

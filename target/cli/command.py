@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 
-from initiator_shim.pair_control.exit_codes import USER_ERROR
+from initiator_shim.pair_control.exit_codes import UNREACHABLE, USER_ERROR
 
 SURPLUS_WORD = ""
 """The key of ``replaced_options`` for a positional argument too many."""
@@ -24,7 +24,8 @@ class Command(ABC):
     """The paragraph at the top of the command's --help, instead of the line ``help``."""
     epilog: str | None = None
     error_status: int = USER_ERROR
-    """The exit status for invalid arguments or an unreachable array."""
+    """The exit status for invalid arguments or a refusal."""
+    unreachable_status: int = UNREACHABLE
     translate: Callable[[list[str]], list[str]] = list
     """Rewrites the arguments that argparse cannot parse, such as CCI's ``-fcx``."""
     replaced_options: Mapping[str, str] = field(default_factory=dict)

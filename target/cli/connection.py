@@ -1,4 +1,4 @@
-"""The session of the CLI: on an admin socket, at a URL, or at one of the arrays of a profile. [IO]"""
+"""The CLI's connection to an array: in a state directory, at an iSCSI URL, or at a site of a profile. [IO]"""
 
 import argparse
 import math
@@ -6,16 +6,15 @@ import os
 import re
 import secrets
 import shlex
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from enum import Enum, auto
 from pathlib import Path
 
-from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials, omit_chap_arguments
+from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
 from initiator_shim.config import UnitUrl, parse_unit_url
-from initiator_shim.initiator.command_executor import parse_sense
+from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import (
     CommandTimeout,
     ConnectionFailed,
@@ -23,24 +22,31 @@ from initiator_shim.initiator.session_errors import (
     SessionError,
     SessionLost,
 )
-from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, RetryingSession
-from initiator_shim.management_client import run_command
-from storage_model.errors import PairvolError, UserError
+from initiator_shim.pair_client import PairRefused, report_array
+from storage_model.errors import ErrorCode, UserError
+from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.options.address import Address, format_address
-from storage_model.pair.states import Refusal
-from storage_model.process.locations import ADMIN_SOCKET, LOCK_FILE, SYSTEM_STATE_DIR, default_state_dir, is_witness_dir
-from storage_model.protocol.management import FIND_ADMIN_SOCKET, ManagementRequest
+from storage_model.process.locations import (
+    ADMIN_SOCKET,
+    ISCSI_SOCKET,
+    LOCK_FILE,
+    SYSTEM_STATE_DIR,
+    default_state_dir,
+    is_witness_dir,
+)
+from storage_model.protocol.management import SESSION_HEADER
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import LoginStatus
-from storage_model.volume import Buffer
-from target.cli.profile import FROM_PROFILE, Endpoint, find_profile, load_profile
+from target.api.client import ApiClient, CannotConnect
+from target.cli.profile import API_SCHEME, FROM_PROFILE, Endpoint, find_profile, load_profile
 
 _DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
-_ACCOUNT_FIX = (
-    "run the command on the site's machine with -a STATE_DIR, which needs no account; or run pairvol config profile"
-    " there, save its output here as ~/.config/pairvol/NAME.toml, and use --profile NAME"
+_API_FIX = (
+    "on the array's machine, use -a STATE_DIR, which needs no account; elsewhere, use the profile that"
+    " pairvol token add prints there"
 )
+_ACCOUNT_FAILURES = (LoginStatus.AUTHENTICATION_FAILURE, LoginStatus.AUTHORIZATION_FAILURE)
 
 
 class SiteRule(Enum):
@@ -76,14 +82,12 @@ def add_connection_arguments(parser: argparse.ArgumentParser, *, has_chap: bool)
         metavar="ARRAY",
         help="a state directory, iscsi://HOST:PORT[/IQN], or a site of the profile (default: this machine's array)",
     )
-    group.add_argument("--profile", metavar="NAME", help="read arrays and accounts from ~/.config/pairvol/NAME.toml")
+    group.add_argument("--profile", metavar="NAME", help="read sites and token from ~/.config/pairvol/NAME.toml")
     group.add_argument(
         "--timeout-seconds", type=parse_seconds, default=10.0, metavar="S", help="for each request (default: 10)"
     )
     if has_chap:
         add_chap_arguments(group, is_brief=True)
-    else:
-        omit_chap_arguments(parser)
 
 
 def select_array(args: argparse.Namespace) -> str:
@@ -108,107 +112,116 @@ def select_array(args: argparse.Namespace) -> str:
     return str(SYSTEM_STATE_DIR) if is_protected else _DEFAULT_ARRAY_URL
 
 
-class _ArrayFailed(SessionError):
-    """A session error whose message includes the array's address."""
-
-
-class AnonymousSession(RetryingSession):
-    """A session without an account. If it lacks the administrator role, it tries the array's admin socket instead.
-
-    The socket exists only on the array's machine, and its file mode decides who may use it.
-    """
-
-    _local: IscsiSession | None = None
-
-    async def execute(
-        self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
-    ) -> ScsiOutcome:
-        if self._local is None:
-            outcome = await super().execute(lun, cdb, data_out, data_in_length, timeout)
-            sense = parse_sense(outcome)
-            if sense is not None and sense.asc_ascq == Refusal.NOT_ADMIN.asc_ascq:
-                await self.try_admin_socket(timeout)
-            if self._local is None:
-                return outcome
-        return await self._local.execute(lun, cdb, data_out, data_in_length, timeout)
-
-    async def try_admin_socket(self, timeout: float) -> None:
-        """Use the admin socket from now on, if that is possible."""
-        if self._local is None:
-            with suppress(PairvolError, ValueError):  # ValueError: the path is malformed
-                await self._open_admin_socket(timeout)
-
-    async def _open_admin_socket(self, timeout: float) -> None:
-        """Log in on the socket that the target names, if its array confirms that this TCP connection ends there.
-
-        Otherwise any target could redirect a command to an array of this machine, with the rights of the user.
-        """
-        assert self._transport is not None
-        ends = [format_address(self._transport.get_extra_info(key)[:2]) for key in ("sockname", "peername")]
-        state_dir = str((await run_command(self, ManagementRequest(FIND_ADMIN_SOCKET), timeout)).get("state_dir"))
-        local = await _log_in(RetryingSession, _find_admin_socket(state_dir, ""), Endpoint(state_dir), timeout)
-        try:
-            await run_command(local, ManagementRequest(FIND_ADMIN_SOCKET, {"connection": ends}), timeout)
-            sys.stderr.write(f"pairvol: {Refusal.NOT_ADMIN.text}; using the admin socket in {state_dir}\n")
-            self._local = local
-        finally:
-            if self._local is None:
-                local.close()
-
-    async def logout(self, timeout: float = 2.0) -> None:
-        if self._local is not None:
-            await self._local.logout(timeout)
-        await super().logout(timeout)
+def is_portal(array: str) -> bool:
+    """Return True if ``array`` is the URL of an iSCSI portal, and neither that of an API nor a state directory."""
+    return "://" in array and not array.startswith(API_SCHEME)
 
 
 @asynccontextmanager
-async def open_session(
-    array: str, flag: str, args: argparse.Namespace, rule: SiteRule = SiteRule.FIRST
-) -> AsyncIterator[IscsiSession]:
-    """Log in to ``array``, the value of the option ``flag``, and log out on exit.
+async def open_api(endpoint: Endpoint, args: argparse.Namespace) -> AsyncIterator[ApiClient]:
+    """Yield the API client for ``endpoint``. Raises UserError."""
+    if (remote := endpoint.remote) is not None:
+        api = ApiClient.over_tls(remote.address, remote.fingerprint, remote.token, args.timeout_seconds)
+        yield replace(api, label=f"{endpoint.site} ({remote.address})")
+    elif is_portal(endpoint.url):
+        async with open_session(endpoint.url, "--array", args) as session:
+            yield await _find_api(session, args.timeout_seconds)
+    else:
+        _find_socket(endpoint.url, ADMIN_SOCKET, "--array")
+        try:
+            yield ApiClient.on_admin_socket(endpoint.url, args.timeout_seconds)
+        except CannotConnect:  # the socket of a killed array
+            raise _not_running(endpoint.url) from None
+
+
+async def call_array(
+    session: IscsiSession, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
+) -> ResultT:
+    """Run a command in the array of ``session``. Raises UserError, also if that is not on this machine."""
+    return await (await _find_api(session, timeout)).call(spec, request)
+
+
+async def _find_api(session: IscsiSession, timeout: float) -> ApiClient:
+    """Return a client for the admin socket of the array at the other end of ``session``, valid while that is open.
+
+    The target names the socket, but the array there runs a command only if this TCP connection ends at it. Otherwise
+    any target could redirect a command to an array of this machine, with the rights of the user.
+    """
+    if isinstance(session, _LocalSession):
+        return ApiClient.on_admin_socket(session.state_dir, timeout)
+    lun = min(await report_luns(session, timeout), default=0)
+    try:
+        state_dir = (await report_array(session, lun, timeout)).state_dir
+    except PairRefused:
+        state_dir = ""
+    if not (state_dir and _is_accessible(Path(state_dir, ADMIN_SOCKET))):
+        raise UserError("this command needs the array's API, which a portal does not offer", fix=_API_FIX)
+    api = ApiClient.on_admin_socket(state_dir, timeout)
+    return replace(api, headers={SESSION_HEADER: " ".join(map(format_address, session.tcp_ends))})
+
+
+def _is_accessible(path: Path) -> bool:
+    return os.path.exists(path) and os.access(path, os.W_OK)  # exists() tolerates a malformed path
+
+
+class _LocalSession(RetryingSession):
+    """A session on the Unix socket in ``state_dir``."""
+
+    state_dir = ""
+
+
+@asynccontextmanager
+async def open_session(array: str, flag: str, args: argparse.Namespace) -> AsyncIterator[IscsiSession]:
+    """Log in to ``array``, the value of the option ``flag``, and log out on exit. Raises UserError.
 
     A SessionError raised inside the block gets the array's address, because a command may use two sessions.
     """
-    endpoints, chap = _select_endpoints(array, flag, args, rule), load_chap_credentials(args)
-    for endpoint in endpoints:
-        is_url = "://" in endpoint.url
-        unit = parse_unit_url(endpoint.url, flag) if is_url else _find_admin_socket(endpoint.url, flag)
-        kind = RetryingSession if chap or endpoint.site or not is_url else AnonymousSession
-        session = None
+    if any(each.remote is not None for each in select_endpoints(array, flag, args, SiteRule.ANY)):
+        fix = f"give {flag} a state directory or iscsi://HOST[:PORT]"
+        raise UserError(f"{args.verb} sends SCSI commands, which the API of a profile does not carry", fix=fix)
+    is_url = is_portal(array)
+    if is_url:
+        unit = parse_unit_url(array, flag)
+    else:
+        unit = UnitUrl(Address(_find_socket(array, ISCSI_SOCKET, flag), 0), None, None)
+    session = None
+    try:
+        session = await _log_in(RetryingSession if is_url else _LocalSession, unit, args)
+        if isinstance(session, _LocalSession):
+            session.state_dir = array
         try:
-            session = await _log_in(kind, unit, replace(endpoint, chap=chap or endpoint.chap), args.timeout_seconds)
-            try:
-                yield session
-            finally:
-                await session.logout()
-        except _ArrayFailed:
-            raise  # from a nested session, and already has its address
-        except SessionError as error:
-            address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
-            text = str(error) if isinstance(error, ConnectionFailed) else f"{address}: {error}"
-            text = f"{endpoint.site}: {text}" if endpoint.site else text
-            if session is None and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
-                raise _not_running(endpoint.url) from None
-            if isinstance(error, LoginRefused) and error.status == LoginStatus.AUTHENTICATION_FAILURE:
-                text += f"; {_ACCOUNT_FIX}"
-            elif session is None and args.array is None and endpoint.url == _DEFAULT_ARRAY_URL:
-                text += "; start pairvol serve, or select an array with -a STATE_DIR or -a iscsi://HOST"
-            elif session is None and isinstance(error, SessionLost | CommandTimeout) and endpoint is endpoints[-1]:
-                text += "; check that the array is running, and give the address and port of its iSCSI portal"
-            if session is not None or endpoint is endpoints[-1] or not isinstance(error, SessionLost | CommandTimeout):
-                raise _ArrayFailed(text) from None
-            sys.stderr.write(f"pairvol: {text}; trying the other site\n")
-        else:
-            return
+            yield session
+        finally:
+            await session.logout()
+    except SessionError as error:
+        if session is None and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
+            raise _not_running(array) from None
+        address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
+        is_default = args.array is None and array == _DEFAULT_ARRAY_URL
+        raise _explain(error, address, is_login=session is None, is_default=is_default) from None
 
 
-async def _log_in(kind: type[IscsiSession], unit: UnitUrl, endpoint: Endpoint, timeout: float) -> IscsiSession:
+def _explain(error: SessionError, address: str, *, is_login: bool, is_default: bool) -> UserError:
+    problem = str(error) if isinstance(error, ConnectionFailed) else f"{address}: {error}"
+    if isinstance(error, LoginRefused) and error.status in _ACCOUNT_FAILURES:
+        return UserError(problem, fix=_API_FIX, code=ErrorCode.UNAUTHORIZED)
+    code = ErrorCode.UNREACHABLE if isinstance(error, SessionLost | CommandTimeout) else ErrorCode.REFUSED
+    fix = ""
+    if is_login and is_default:
+        fix = "start pairvol serve, or select an array with -a STATE_DIR or -a iscsi://HOST"
+    elif is_login and code is ErrorCode.UNREACHABLE:
+        fix = "check that the array is running, and give the address and port of its iSCSI portal"
+    return UserError(problem, fix=fix, code=code)
+
+
+async def _log_in(kind: type[IscsiSession], unit: UnitUrl, args: argparse.Namespace) -> IscsiSession:
     isid = b"\x80" + secrets.token_bytes(5)  # random, so that concurrent pairvol runs are distinct I_T nexuses
     host, port = unit.address
-    return await kind.connect(host, port, unit.target_name, ADMIN_INITIATOR_NAME, isid, timeout, chap=endpoint.chap)
+    chap = load_chap_credentials(args) if "mutual_user" in args else None
+    return await kind.connect(host, port, unit.target_name, ADMIN_INITIATOR_NAME, isid, args.timeout_seconds, chap=chap)
 
 
-def _select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: SiteRule) -> list[Endpoint]:
+def select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: SiteRule) -> list[Endpoint]:
     """Return the arrays to try, in order. ``array`` is a URL, a state directory, a profile's site or FROM_PROFILE."""
     path = find_profile(args.profile)
     if array == FROM_PROFILE:
@@ -218,7 +231,7 @@ def _select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: Sit
             raise UserError(f"{args.verb} depends on the site at which it runs", fix=f"select one with {choices}")
         return endpoints if rule is SiteRule.ANY else endpoints[:1]
     may_be_site = "/" not in array and not os.path.isdir(array) and os.path.exists(path)
-    if args.profile is None and not may_be_site:
+    if is_portal(array) or (args.profile is None and not may_be_site and not array.startswith(API_SCHEME)):
         return [Endpoint(array)]
     endpoints = load_profile(path)
     if not (named := [endpoint for endpoint in endpoints if array in (endpoint.site, endpoint.url)]):
@@ -245,17 +258,18 @@ def _not_running(state_dir: str) -> UserError:
         )
     if not any(os.path.exists(Path(state_dir, name)) for name in (LOCK_FILE, "config.d")):
         fix = f"give -a the state directory of a site, or start {_format_start(state_dir)} --volume SIZE"
-        return UserError(f"no array is running on {state_dir}", fix=fix)
-    return UserError(f"no array is running on {state_dir}", fix=f"start {_format_start(state_dir)}")
+        return CannotConnect(f"no array is running on {state_dir}", fix=fix)
+    return CannotConnect(f"no array is running on {state_dir}", fix=f"start {_format_start(state_dir)}")
 
 
-def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
-    """Return the address of the admin socket in ``state_dir``. Raises UserError if it is missing or inaccessible."""
-    path = os.path.abspath(os.path.join(state_dir, ADMIN_SOCKET))
+def _find_socket(state_dir: str, name: str, flag: str) -> str:
+    """Return the path of the socket ``name`` in ``state_dir``. Raises UserError if it is missing or inaccessible."""
+    path = os.path.abspath(os.path.join(state_dir, name))
     try:
         os.stat(path)
     except PermissionError:
-        raise UserError(f"{path}: permission denied", fix="use sudo, or run pairvol as the array's user") from None
+        fix = "use sudo, or run pairvol as the array's user"
+        raise UserError(f"{path}: permission denied", fix=fix, code=ErrorCode.UNAUTHORIZED) from None
     except OSError:
         if not os.path.isdir(state_dir):
             problem = f"{flag} {state_dir}: {'not a' if os.path.exists(state_dir) else 'no such'} directory"
@@ -263,7 +277,7 @@ def _find_admin_socket(state_dir: str, flag: str) -> UnitUrl:
             example = f"iscsi://{state_dir}" if is_address else default_state_dir()
             fix = f"expected iscsi://HOST:PORT[/TARGET] or a state directory, such as {flag} {example}"
             if is_address:
-                fix += "; a site from pairvol init also needs the account that pairvol config profile prints there"
+                fix += "; a site from pairvol init needs the profile that pairvol token add prints there"
             raise UserError(problem, fix=fix) from None
         raise _not_running(state_dir) from None
-    return UnitUrl(Address(path, 0), None, None)
+    return path

@@ -1,12 +1,14 @@
 """The ``pairvol`` command: it runs one row of the command table, and turns an error into one line. [IO]"""
 
 import gc
+import json
 import os
 import signal
 import sys
 
-from initiator_shim.pair_control.exit_codes import INTERRUPTED, USER_ERROR
-from storage_model.errors import PairvolError, fix_for_file
+from initiator_shim.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, USER_ERROR
+from storage_model.errors import ErrorCode, PairvolError, UserError, fix_for_file
+from storage_model.protocol.management import Failure
 from storage_model.volume import VolumeError
 from target.cli.arguments import UsageError, parse_arguments
 from target.cli.command import Command, print_error
@@ -16,10 +18,14 @@ def main(arguments: list[str] | None = None) -> int:
     """Run ``pairvol`` with these arguments (None: ``sys.argv``), and return its exit status."""
     program, *words = sys.argv if arguments is None else ["pairvol", *arguments]
     error_status = USER_ERROR
+    unreachable_status = UNREACHABLE
+    is_json = "--json" in words
     try:
         args = parse_arguments(words, program)
         command: Command = args.command
         error_status = command.error_status
+        unreachable_status = command.unreachable_status
+        is_json = getattr(args, "json", False)
         if arguments is None:
             gc.freeze()  # the entry point has disabled collections for the imports
             gc.enable()
@@ -28,7 +34,20 @@ def main(arguments: list[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
         return 128 + signal.SIGPIPE
     except (PairvolError, VolumeError, OSError) as error:
-        print_error(f"{error}; {fix_for_file(error)}" if isinstance(error, OSError) and error.filename else str(error))
-        return error.exit_status if isinstance(error, UsageError) else error_status
+        code = _report(error, is_json=is_json)
+        if isinstance(error, UsageError):
+            return error.exit_status
+        return unreachable_status if code is ErrorCode.UNREACHABLE else error_status
     except KeyboardInterrupt:
         return INTERRUPTED
+
+
+def _report(error: Exception, *, is_json: bool) -> ErrorCode:
+    """Print ``error`` to standard error and, with --json, also to standard output. Return its code."""
+    if isinstance(error, OSError) and error.filename:
+        error = UserError(str(error), fix=fix_for_file(error))
+    failure = Failure.of(UserError.of(error))
+    print_error(str(error))
+    if is_json:
+        print(json.dumps(failure.as_json(), indent=2))
+    return failure.code

@@ -4,14 +4,13 @@ from collections.abc import Iterable
 
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import call_array
 from initiator_shim.pair_control.display import PairUnit
 from storage_model.management.pair import PAIR_FORWARD, PAIR_PEER_STATUS, Action, ForwardRequest, PeerStatusRequest
 from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PairControlOut, PairOption, PairOut
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from target.cli.connection import AnonymousSession
+from target.cli.connection import call_array
 
 _ACTIONS: dict[PairOut, Action] = {PairOut.SWAP_RESYNC: "swap", PairOut.VERIFY: "verify"}
 
@@ -32,8 +31,6 @@ class PeerPairs:
         """Execute a pair-control command. Raises SessionError, or UserError if the peer is unavailable."""
         if (name := self._names.get(lun)) is None:
             return await self._session.execute(lun, cdb, data_out, data_in_length, timeout)
-        if isinstance(self._session, AnonymousSession):  # with access rules, even the status needs an administrator
-            await self._session.try_admin_socket(timeout)
         if cdb[0] == PAIR_CONTROL_IN:
             status = await call_array(self._session, PAIR_PEER_STATUS, PeerStatusRequest(name), timeout)
             return ScsiOutcome(ScsiStatus.GOOD, data_in=status.data)

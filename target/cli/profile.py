@@ -1,31 +1,43 @@
-"""Profiles: TOML files with the URLs and CHAP accounts of the arrays, for the CLI on another machine. [IO]"""
+"""Profiles: TOML files with the API addresses of the sites and a token, for the CLI on another machine. [IO]"""
 
 import os
-from dataclasses import dataclass
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from initiator_shim.config import parse_unit_url
-from initiator_shim.initiator.chap import ChapCredentials
 from storage_model.errors import UserError, suggest_name
-from storage_model.options.secret import Secret, SecretSource, make_secret
+from storage_model.options.address import Address, split_address
+from storage_model.options.secret import SecretSource
 from storage_model.options.toml_errors import explain_toml_error
-from storage_model.process.secret_files import read_secret, read_secret_file
+from storage_model.process.secret_files import read_secret_file
+from storage_model.protocol.management import DEFAULT_API_PORT
 
 FROM_PROFILE = "the profile's arrays"
 """The default of --array if a profile applies."""
+API_SCHEME = "https://"
 _DEFAULT_NAME = "default"
 _MAX_PROFILE_BYTES = 64 << 10
-_EXAMPLE_FIX = "pairvol config profile prints a valid one on an array's machine"
-_KEYS = ("site", "url", "chap_user", "chap_secret", "chap_secret_file")
+_EXAMPLE_FIX = "pairvol token add prints a valid profile on an array's machine"
+_KEYS = ("site", "url", "fingerprint", "token")
+
+
+@dataclass(frozen=True, slots=True)
+class RemoteApi:
+    """The TLS listener of an array, the fingerprint of its certificate, and the token to send to it."""
+
+    address: Address
+    fingerprint: bytes
+    token: str = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An array to connect to. ``url`` is an iSCSI URL or a state directory; ``site`` is its name in a profile."""
+    """An array to connect to. ``url`` may be a state directory. Only that of a profile has ``remote`` and ``site``."""
 
     url: str
-    chap: ChapCredentials | None = None
+    remote: RemoteApi | None = None
     site: str = ""
 
 
@@ -47,14 +59,14 @@ def load_profile(path: Path) -> list[Endpoint]:
             document = tomllib.loads(text := file.read(_MAX_PROFILE_BYTES).decode())
     except OSError as error:
         raise UserError(
-            f"profile {path}: {error.strerror}", fix="pairvol config profile prints one on an array's machine"
+            f"profile {path}: {error.strerror}", fix="pairvol token add prints one on an array's machine"
         ) from None
     except (ValueError, RecursionError) as error:
         raise explain_toml_error(error, text, f"profile {path}", _EXAMPLE_FIX) from None
     entries = document.pop("arrays", None)
     if not isinstance(entries, list) or not entries or not all(isinstance(entry, dict) for entry in entries):
         raise UserError(
-            f'profile {path}: needs an [[arrays]] section with url = "iscsi://HOST" for each array', fix=_EXAMPLE_FIX
+            f'profile {path}: needs an [[arrays]] section with url = "https://HOST" for each array', fix=_EXAMPLE_FIX
         )
     return [_parse_array(path, document | entry) for entry in entries]
 
@@ -65,20 +77,19 @@ def _parse_array(path: Path, table: dict[str, Any]) -> Endpoint:
             raise UserError(f"profile {path}: {key} is not a known key{suggest_name(key, _KEYS)}")
         if not isinstance(value, str):
             raise UserError(f"profile {path}: {key} must be text in quotes")
-    url = table.get("url", "")
-    address = parse_unit_url(url, f"profile {path}: url").address
-    secret = _read_secret(path, table)
-    if ("chap_user" in table) is (secret is None):
-        raise UserError(f"profile {path}: set chap_user together with chap_secret or chap_secret_file")
-    chap = None if secret is None else ChapCredentials(table["chap_user"], secret)
-    return Endpoint(url, chap, table.get("site", str(address)))
+    if missing := [key for key in _KEYS if key not in table]:
+        raise UserError(f"profile {path}: {missing[0]} is missing", fix=_EXAMPLE_FIX)
+    if not re.fullmatch("([0-9a-f]{2})+", table["fingerprint"]):
+        raise UserError(f"profile {path}: fingerprint is not hexadecimal", fix=_EXAMPLE_FIX)
+    if not re.fullmatch("[!-~]+", table["token"]):
+        raise UserError(f"profile {path}: token must be one word", fix=_EXAMPLE_FIX)
+    read_secret_file(SecretSource(str(path), key_label="profile", separator=" "), 0)  # checks the file's mode
+    remote = RemoteApi(_parse_url(path, table["url"]), bytes.fromhex(table["fingerprint"]), table["token"])
+    return Endpoint(table["url"], remote, table["site"])
 
 
-def _read_secret(path: Path, table: dict[str, str]) -> Secret | None:
-    if "chap_secret" in table:
-        read_secret_file(SecretSource(str(path), key_label="profile", separator=" "), 0)  # checks the file's mode
-        return make_secret(table["chap_secret"].encode(), f"profile {path}: chap_secret")
-    if "chap_secret_file" in table:
-        file = path.parent / os.path.expanduser(table["chap_secret_file"])
-        return read_secret(SecretSource(str(file), key_label=f"profile {path}: chap_secret_file"))
-    return None
+def _parse_url(path: Path, url: str) -> Address:
+    if url.startswith(API_SCHEME):
+        with suppress(ValueError):
+            return split_address(url.removeprefix(API_SCHEME).removesuffix("/"), DEFAULT_API_PORT, brackets=True)
+    raise UserError(f"profile {path}: url: expected {API_SCHEME}HOST[:PORT]", fix=_EXAMPLE_FIX)

@@ -9,22 +9,19 @@ from dataclasses import replace
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import call_array
 from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
 from initiator_shim.pair_control.display import PairUnit, as_json, select_by_name, select_group
 from initiator_shim.pair_control.operations import find_pairs
 from storage_model.errors import UserError, suggest_name
 from storage_model.health.headline import select_volumes
 from storage_model.health.report import Health, list_names
-from storage_model.management.command import Request
-from storage_model.management.configuration import HEALTH
 from storage_model.management.pair import PAIR_USAGE, PairUsage, UsageRequest
 from storage_model.management.volumes import VOLUME_LOCATE, VolumeLocateRequest
 from storage_model.pair.states import PairState
 from storage_model.protocol.array_report import ArrayReport, UnitReport
 from storage_model.protocol.pair_status import StatusFlag
 from target.cli.client import Runner
-from target.cli.connection import AnonymousSession
+from target.cli.connection import call_array
 
 POLL_SECONDS = 0.2
 
@@ -159,10 +156,6 @@ async def fetch_usage(session: IscsiSession, units: Sequence[PairUnit], args: ar
     request, timeout = UsageRequest(tuple(unit.status.pair_name for unit in units)), args.timeout_seconds
     with suppress(UserError):
         return await call_array(session, PAIR_USAGE, request, timeout)
-    if isinstance(session, AnonymousSession):  # the change would use the admin socket too
-        await session.try_admin_socket(timeout)
-        with suppress(UserError):
-            return await call_array(session, PAIR_USAGE, request, timeout)
     return PairUsage({}, {})
 
 
@@ -178,10 +171,7 @@ async def fetch_problems(session: IscsiSession, units: list[PairUnit], args: arg
 
 async def fetch_health(session: IscsiSession, args: argparse.Namespace) -> Health:
     """Return the health that the array reports, limited to the selected pairs if the command line selects any."""
-    if luns := await report_luns(session, args.timeout_seconds):
-        health = (await report_array(session, min(luns), args.timeout_seconds)).health
-    else:
-        health = await call_array(session, HEALTH, Request(), args.timeout_seconds)
+    health = (await fetch_report(session, args)).health
     if not has_selection(args):
         return health
     if any(each.name == args.name and not each.pair for each in health.volumes):

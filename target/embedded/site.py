@@ -1,6 +1,5 @@
 """One of two sites in the test process: its array, and its hosts with their shims. [IO]"""
 
-import secrets
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from functools import partial
@@ -8,17 +7,14 @@ from typing import NamedTuple, NoReturn
 
 from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig
 from initiator_shim.device import Device
-from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import call_array
 from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
 from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.management.hosts import HOST_ADD, HostAddRequest
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import ShimToken
-from storage_model.process.locations import ADMIN_SOCKET
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import PairStatus
+from target.api.client import ApiClient
 from target.array.fault_control.control import Testbed
 from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
@@ -148,16 +144,9 @@ class Site(IscsiArray):
     def submit(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> Future[ResultT]:
         """Start a management command on the admin socket, without the process that :meth:`pairvol` needs."""
         self._check_running()
-        return self.thread.submit(self._call(command, request))
-
-    async def _call(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
-        path = f"{self.state_dir}/{ADMIN_SOCKET}"
-        isid = b"\x80" + secrets.token_bytes(5)
-        session = await IscsiSession.connect(path, 0, self.iqn, ADMIN_INITIATOR_NAME, isid, _REQUEST_TIMEOUT_SECONDS)
-        try:
-            return await call_array(session, command, request, _REQUEST_TIMEOUT_SECONDS)
-        finally:
-            await session.logout()
+        assert self.state_dir is not None
+        api = ApiClient.on_admin_socket(self.state_dir, _REQUEST_TIMEOUT_SECONDS)
+        return self.thread.submit(api.call(command, request))
 
     def _check_running(self) -> None:
         if not self.is_running:

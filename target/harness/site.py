@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import Any
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import report_pair_status
 from storage_model.health.report import Health
-from storage_model.process.locations import ADMIN_SOCKET
-from storage_model.protocol.management import JsonObject, ManagementRequest
+from storage_model.process.locations import ISCSI_SOCKET
+from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import PairStatus
+from target.api.client import ApiClient
 from target.harness.arrays import Array
 from target.harness.processes import Completed, run_to_end
 
@@ -32,21 +32,17 @@ class SiteProcess(Array):
         return await run_to_end(command, _COMMAND_TIMEOUT_SECONDS)
 
     async def admin_session(self) -> IscsiSession:
-        """Log in on the admin socket. The session sees every LUN, so it can also act as a host. Raises SessionError."""
-        path = str(self.state / ADMIN_SOCKET)
+        """Log in on the Unix socket. The session sees every LUN, so it can also act as a host. Raises SessionError."""
+        path = str(self.state / ISCSI_SOCKET)
         isid = b"\x80" + secrets.token_bytes(5)
         return await IscsiSession.connect(path, 0, None, ADMIN_INITIATOR_NAME, isid, _COMMAND_TIMEOUT_SECONDS)
 
     async def manage(self, command: str, /, **arguments: Any) -> JsonObject:
-        """Run a management command without starting a process. Raises UserError or SessionError."""
-        session = await self.admin_session()
-        try:
-            return await run_command(session, ManagementRequest(command, arguments), _COMMAND_TIMEOUT_SECONDS)
-        finally:
-            session.close()
+        """Run a management command without starting a process. Raises UserError."""
+        return await ApiClient.on_admin_socket(self.state, _COMMAND_TIMEOUT_SECONDS).run(command, arguments)
 
     async def fetch_health(self) -> Health:
-        """Return the report of ``pairvol health``. Raises SessionError."""
+        """Return the report of ``pairvol health``. Raises UserError."""
         return Health.from_json(await self.manage("health"))
 
     async def status(self, lun: int) -> PairStatus:

@@ -3,11 +3,7 @@
 import asyncio
 import logging
 import os
-import pwd
-import socket
-import struct
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -16,7 +12,6 @@ from storage_model.errors import UserError, fix_for_listening
 from storage_model.nexus import ITNexus
 from storage_model.options.address import split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
-from storage_model.process.locations import short_socket_path
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import listen
 from storage_model.protocol.pair_cdb import is_shim_name
@@ -28,6 +23,7 @@ from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 from target.iscsi.session import SessionKey, SessionTable
 from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
+from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.memory_tuning import MallocTrimmer
 from target.scsi.unit.lun_mask import LunMask, Role
@@ -36,8 +32,6 @@ if TYPE_CHECKING:
     from target.checks.results import CheckResults
     from target.iscsi.tracing import Trace
 
-
-_PEER_CREDENTIALS = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
 log = logging.getLogger("pairvol.iscsi")
 
@@ -52,35 +46,15 @@ FIRST_BURST_BY_CONNECTIONS = ((128, 262144), (512, 65536), (4096, 8192))
 GRACEFUL_STOP_SECONDS, IMMEDIATE_STOP_SECONDS = (1.0, 0.4, 0.2), (0.0, 1.0, 0.5)
 
 
-def bind_admin_socket(path: Path) -> socket.socket:
-    """Bind a socket to ``path``, replacing that of an earlier run. Needs the state directory's lock. Raises OSError."""
-    listener = socket.socket(socket.AF_UNIX)
-    try:
-        with suppress(FileNotFoundError):
-            path.unlink()
-        with short_socket_path(path) as alias:
-            listener.bind(alias)
-        os.chmod(path, 0o600)  # before listen(), so that no other user can connect in between
-    except OSError:
-        listener.close()
-        raise
-    return listener
-
-
 class AdminConnection(PortalConnection):
-    """A connection on the admin socket. Neither access rules nor redirections apply to it.
+    """A connection on the Unix socket. Neither access rules nor redirections apply to it.
 
     The file's mode restricts it to the array's user and root, who could change the configuration anyway.
     """
 
     def _identify(self, transport: asyncio.BaseTransport) -> tuple[str, TargetDescription, AccessControl] | None:
-        option = socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size
-        _, uid, _ = _PEER_CREDENTIALS.unpack(transport.get_extra_info("socket").getsockopt(*option))
-        try:
-            self.local_user = pwd.getpwuid(uid).pw_name
-        except KeyError:
-            self.local_user = f"user {uid}"
-        self.host = self.peer = "admin socket"
+        self.local_user = find_peer_user(transport.get_extra_info("socket"))
+        self.host = self.peer = "local socket"
         address = "localhost:0"
         target = replace(self._portal.describe_target(self.portal_group_tag, address), portals=(), redirect="")
         return address, target, AccessControl([AccessRule(mask=LunMask(role=Role.ADMIN))])
@@ -136,7 +110,7 @@ class IscsiPortal:
         self.sessions: SessionTable[PortalConnection] = SessionTable()
         self._servers: list[asyncio.Server] = []
         self._listeners: list[_Listener] = []
-        self._admin_socket: Path | None = None
+        self._unix_socket: Path | None = None
         self._connections: set[PortalConnection] = set()
         self.logged_in: set[PortalConnection] = set()
         """The connections that have logged in, including discovery sessions."""
@@ -205,15 +179,15 @@ class IscsiPortal:
         for address, tag in missing:
             await self.start(address, tag)
 
-    async def start_admin_socket(self, path: Path) -> None:
-        """Listen on the admin socket at ``path``, as part of the first portal group. A failure is only logged."""
+    async def start_unix_socket(self, path: Path) -> None:
+        """Listen on the Unix socket at ``path``, as part of the first portal group. A failure is only logged."""
         tag, loop = min(self.groups), asyncio.get_running_loop()
         try:
-            listener = bind_admin_socket(path)
+            listener = bind_private_socket(path)
         except OSError as error:
-            log.warning("%s: cannot listen: %s; commands must connect to a portal", path, error.strerror or error)
+            log.warning("%s: cannot listen: %s; pairvol cci must connect to a portal", path, error.strerror or error)
             return
-        self._admin_socket = path
+        self._unix_socket = path
         self._servers.append(await loop.create_server(lambda: AdminConnection(self, tag), sock=listener, backlog=1024))
 
     def redirect(self, tag: int, address: str) -> None:
@@ -256,9 +230,8 @@ class IscsiPortal:
         self._is_stopping = True
         for server in self._servers:
             server.close()
-        if self._admin_socket is not None:
-            with suppress(OSError):
-                self._admin_socket.unlink()
+        if self._unix_socket is not None:
+            remove_socket(self._unix_socket)
         logout_seconds, command_seconds, abort_seconds = GRACEFUL_STOP_SECONDS if gracefully else IMMEDIATE_STOP_SECONDS
         if gracefully:
             for connection in list(self._connections):

@@ -251,7 +251,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.host = self.peer = ""
         """The initiator's address, without and with the TCP port."""
         self.local_address = ""  # the portal's end of the connection
-        self.local_user: str | None = None  # the name of the user, on the admin socket
+        self.local_user: str | None = None  # the name of the user, on the Unix socket
         self.login_time = 0.0
         """The time of login, in seconds since the Unix epoch."""
         self._login_number = 0  # orders the logins of one I_T nexus, of which the latest wins

@@ -35,7 +35,7 @@ def send_now(sock: TransportSocket, descriptor: int, buffers: Sequence[Sendable]
 
 def _send_with_ranges(sock: TransportSocket, descriptor: int, buffers: Sequence[Sendable]) -> list[Buffer]:
     """Send with TCP_CORK, so that a PDU header does not wake the receiver with a packet of its own."""
-    if sock.family is socket.AF_UNIX:  # the admin socket
+    if sock.family is socket.AF_UNIX:  # a local administrator
         return read_ranges(_send_in_order(descriptor, buffers))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
     try:

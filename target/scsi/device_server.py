@@ -18,7 +18,6 @@ from typing import Any, Final
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
 from storage_model.protocol.array_report import ArrayReport
-from storage_model.protocol.management import MANAGEMENT_LUN
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PAIR_CONTROL_IN, PairIn, decode_pair_control_in
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.site_names import SiteNames
@@ -94,8 +93,7 @@ class DeviceServer:
     """The device server for all logical units and I_T nexuses of one array.
 
     ``logical_units`` maps LUN to LU and may change at run time. ``target_iqn`` names the target device in VPD page 83h.
-    ``port_groups`` lists the target ports; the default is one port. ``manage`` executes a command for the
-    management LUN, or returns None if there is no such LUN.
+    ``port_groups`` lists the target ports; the default is one port.
     """
 
     def __init__(
@@ -106,7 +104,6 @@ class DeviceServer:
         port_groups: TargetPortGroups | None = None,
         sites: SiteNames | None = None,
         faults: FaultInjector | None = None,
-        manage: Callable[[ScsiTask], TaskResult | None] = lambda task: None,
         build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport("", "", "", 0, 0, (), ()),
         audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None,
     ) -> None:
@@ -128,7 +125,6 @@ class DeviceServer:
         self.lun_identities = LunIdentities()
         self.faults = faults or FaultInjector()
         self.audit_pair_control = audit_pair_control
-        self._manage = manage
         self.build_report = build_report
 
     @property
@@ -288,8 +284,6 @@ class DeviceServer:
             lu.tasks.remove_stalled(task)  # a retried command is in the task set already
         if task.is_aborted:
             return TaskOutcome(ScsiStatus.BUSY)  # never sent, so the command must not consume a unit attention
-        if task.lun == MANAGEMENT_LUN and (result := self._manage(task)) is not None:
-            return result
         return execute_without_unit(task, self.visible_units(task.nexus), self.build_report)
 
     def fast_path_unit(self, nexus: ITNexus, lun: int) -> FastPathUnit | None:

@@ -17,7 +17,7 @@ from tests.support.backups import RARELY
 
 READ_ONLY_COMMANDS = {
     *("health", "status", "events", "pair wait", "volume list", "host list", "snapshot list", "site list", "job list"),
-    *("config show", "config profile", "cci pairdisplay", "cci pairvolchk", "cci paircurchk", "cci pairevtwait"),
+    *("config show", "cci pairdisplay", "cci pairvolchk", "cci paircurchk", "cci pairevtwait"),
     "backup list",
 }
 """The commands that log in to an array, but need no invocation."""

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from target.cli.client import ClientCommand
+from target.cli.client import ConnectedCommand
 from target.cli.table import load_commands
 from target.harness.processes import ROOT, run_to_end
 from tests.matrix.cell import list_cells
@@ -40,7 +40,7 @@ SAMPLE = (
 
 
 def test_each_command_has_an_invocation_or_is_read_only() -> None:
-    on_arrays = {each.name for each in load_commands() if isinstance(each, ClientCommand)}
+    on_arrays = {each.name for each in load_commands() if isinstance(each, ConnectedCommand)}
     assert on_arrays == {each.command for each in INVOCATIONS} | READ_ONLY_COMMANDS
 
 

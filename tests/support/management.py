@@ -5,31 +5,27 @@ from pathlib import Path
 from typing import Any
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
 from scripts.harness.managed_sites import run_module
-from storage_model.process.locations import ADMIN_SOCKET
-from storage_model.protocol.management import JsonObject, ManagementRequest
+from storage_model.process.locations import ISCSI_SOCKET
+from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from target.api.client import ApiClient
 from target.harness.processes import Completed
 
 TIMEOUT_SECONDS = 60.0
 
 
 async def connect_admin(state_dir: Path) -> IscsiSession:
-    """Log in on the admin socket of the array that runs on ``state_dir``."""
+    """Log in on the Unix socket of the array that runs on ``state_dir``."""
     isid = b"\x80" + secrets.token_bytes(5)
     return await IscsiSession.connect(
-        str(state_dir / ADMIN_SOCKET), 0, None, ADMIN_INITIATOR_NAME, isid, TIMEOUT_SECONDS
+        str(state_dir / ISCSI_SOCKET), 0, None, ADMIN_INITIATOR_NAME, isid, TIMEOUT_SECONDS
     )
 
 
 async def manage(state_dir: Path, command: str, /, **arguments: Any) -> JsonObject:
-    """Run a command without starting a ``pairvol`` process. Raises UserError or SessionError."""
-    session = await connect_admin(state_dir)
-    try:
-        return await run_command(session, ManagementRequest(command, arguments), TIMEOUT_SECONDS)
-    finally:
-        await session.logout()
+    """Run a command without starting a ``pairvol`` process. Raises UserError."""
+    return await ApiClient.on_admin_socket(state_dir, TIMEOUT_SECONDS).run(command, arguments)
 
 
 async def local_cli(state_dir: Path, *arguments: str) -> Completed:

@@ -1,4 +1,4 @@
-"""The commands ``pairvol config show``, ``check``, ``reload``, ``example`` and ``profile``. [IO]"""
+"""The commands ``pairvol config show``, ``check``, ``reload`` and ``example``. [IO]"""
 
 import argparse
 import asyncio
@@ -7,7 +7,7 @@ from pathlib import Path
 import tomli_w
 
 from initiator_shim.pair_control.exit_codes import OK
-from storage_model.management.configuration import CONFIG_SHOW, PROFILE, RELOAD, ReloadResult
+from storage_model.management.configuration import CONFIG_SHOW, RELOAD, ReloadResult
 from storage_model.protocol.management import JsonObject
 from target.cli.client import array_command
 from target.cli.command import SURPLUS_WORD, LocalCommand
@@ -77,10 +77,4 @@ COMMANDS = [
         RELOAD, "apply the edited configuration files, and print the changes", _format_reload, sites=SiteRule.CHOSEN
     ),
     LocalCommand("config example", "print a commented configuration file", _print_example, _add_example_arguments),
-    array_command(
-        PROFILE,
-        "print a profile with the administrator's account, for managing the sites from another machine",
-        lambda profile: _format_config(profile.as_json()),
-        epilog="Save the output there as ~/.config/pairvol/default.toml, with mode 600.",
-    ),
 ]

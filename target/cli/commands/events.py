@@ -7,10 +7,9 @@ import time
 from dataclasses import replace
 from datetime import datetime
 
-from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import call_array
 from storage_model.errors import UserError
 from storage_model.management.events import EVENTS, EventsRequest, EventsResult
+from target.api.client import ApiClient
 from target.cli.client import array_command, print_result
 from target.cli.connection import SiteRule
 
@@ -50,12 +49,12 @@ def _format_events(result: EventsResult) -> str:
     return "\n".join((*(lines or ["no matching events"]), *(f"note: {note}" for note in result.notes)))
 
 
-async def _follow(session: IscsiSession, args: argparse.Namespace, result: EventsResult) -> None:
+async def _follow(api: ApiClient, args: argparse.Namespace, result: EventsResult) -> None:
     """With --follow, print the events that come after those of ``result``, until interrupted."""
-    request = EventsRequest.from_json(args.request.arguments)
+    request = EventsRequest.from_json(args.request)
     while args.follow:
         await asyncio.sleep(_FOLLOW_SECONDS)
-        result = await call_array(session, EVENTS, replace(request, after=result.cursor), args.timeout_seconds)
+        result = await api.call(EVENTS, replace(request, after=result.cursor))
         if result.events:
             print_result(args, result.as_json(), _format_events(result))
 

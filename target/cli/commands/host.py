@@ -302,7 +302,6 @@ COMMANDS = [
         _add_add_arguments,
         _build_add_request,
         epilog=_ADD_EPILOG,
-        has_own_chap_options=True,
         replaced_options=_VOLUME_ADVICE,
     ),
     array_command(HOST_LIST, "list the hosts and their sessions at both sites", _format_list, sites=SiteRule.ANY),
@@ -311,7 +310,6 @@ COMMANDS = [
         "change the settings of a host, or give it more volumes",
         lambda args: Call(HOST_SET, partial(_format_changed, args), _build_add_request),
         _add_add_arguments,
-        has_own_chap_options=True,
         replaced_options=_VOLUME_ADVICE,
     ),
     array_command(

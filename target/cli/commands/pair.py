@@ -13,7 +13,6 @@ from dataclasses import replace
 from functools import partial
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import call_array
 from initiator_shim.pair_control.display import PairUnit, format_protection, is_in_target_state
 from initiator_shim.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
 from initiator_shim.pair_control.operations import (
@@ -41,7 +40,7 @@ from storage_model.protocol.pair_json import INCONSISTENT_SIDES, pair_as_json
 from storage_model.protocol.pair_status import ARMED, PairStatus, StatusFlag
 from target.cli.client import ClientCommand, Runner, add_dry_run, add_force, print_plan
 from target.cli.command import SURPLUS_WORD, print_error
-from target.cli.connection import SiteRule, parse_seconds
+from target.cli.connection import SiteRule, call_array, parse_seconds
 from target.cli.pair_steps import (
     add_group_members,
     add_owner,

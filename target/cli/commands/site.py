@@ -56,7 +56,7 @@ def _format_replace(result: SiteReplaceResult) -> str:
         f"On the new machine, run this with its address. The token works once, until {expiry}:",
         f"  pairvol join {site} --address {result.address} {result.token}",
         f"Then start pairvol serve there. {survivor} copies all volumes to it, and locks the old machine out.",
-        "The administrator's secret changes at that time; run pairvol config profile again for remote administration.",
+        "The administrator's secret changes at that time.",
         f"If {site} returns before, the token is void.{_advise_rotation(result)}",
     ]
     if volumes := result.external_volumes:

@@ -24,7 +24,8 @@ _HEALTH_EPILOG = """\
 exit status:
   0  healthy
   1  at risk: hosts are served, but redundancy is reduced or a failure is foreseeable
-  2  no service: hosts are refused at this site, a volume is served at neither site, or the array is unreachable
+  2  no service: hosts are refused at this site, or a volume is served at neither site
+  3  the array is unreachable
 """
 _STATUS_EPILOG = """\
 The exit status does not depend on the health; use pairvol health for that. With -v, READ and WRITTEN count since the

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Catalog, Host, Reconfiguration, VolumeEntry
 from target.management.execution.context import Context, PeerSession, PeerUnavailable, Site, Wait
@@ -21,6 +21,8 @@ APPLY_SECONDS = 60.0
 
 class Unfinished(UserError):
     """A change is committed, and the reconcilers will complete it, but the command has stopped waiting for them."""
+
+    code = ErrorCode.UNFINISHED
 
 
 @dataclass(frozen=True, slots=True)

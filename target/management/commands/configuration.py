@@ -1,4 +1,4 @@
-"""The commands ``reload``, ``config show``, ``profile`` and ``site set --portal``. [IO]"""
+"""The commands ``reload``, ``config show`` and ``site set --portal``. [IO]"""
 
 import asyncio
 from dataclasses import replace
@@ -8,26 +8,21 @@ from storage_model.management.command import Request
 from storage_model.management.configuration import (
     CONFIG_SHOW,
     PORTAL_SET,
-    PROFILE,
     RELOAD,
     PortalSetRequest,
     PortalSetResult,
-    Profile,
-    ProfileEntry,
     ReloadResult,
 )
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
-from target.array.portals import list_portals
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
 from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.schema import Document
 from target.configuration.volume_files import keep_equivalent_paths
-from target.management.execution.context import Context, handles, is_link_trusted, step
-from target.scsi.unit.lun_mask import Privilege
+from target.management.execution.context import Context, handles
 
 
 @handles(RELOAD)
@@ -61,47 +56,6 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
 async def show_config(context: Context, request: Request) -> JsonObject:
     """Return the configuration in effect, including offline volumes."""
     return config_document(context.reloader.config)
-
-
-@handles(PROFILE)
-async def build_profile(context: Context, request: Request) -> Profile:
-    """Return a profile of the CLI. The peer is omitted, with a progress line, if its account is unavailable."""
-    arrays = [_describe_array(context)]
-    if context.array.peer is not None:
-        try:
-            arrays.append(await context.peer.run(read_account, Request()))
-        except UserError as error:
-            context.note(f"warning: the profile lacks {context.array.config.peer_site_name}: {error}")
-    return Profile(tuple(arrays))
-
-
-@step("profile.read", is_read_only=True)
-async def read_account(context: Context, request: Request) -> ProfileEntry:
-    """Return this site's part of the peer's profile."""
-    if not is_link_trusted(context.array):
-        raise UserError(
-            "the link has no TLS to protect the secret", fix="run pairvol config profile there, and append its output"
-        )
-    return _describe_array(context)
-
-
-def _describe_array(context: Context) -> ProfileEntry:
-    config = context.array.config
-    for rule in context.array.portal.access.rules:
-        if rule.matches_name(ADMIN_INITIATOR_NAME) and rule.chap and rule.mask and rule.mask.permits(Privilege.MANAGE):
-            try:
-                secret = rule.chap.secret.value.decode()
-            except UnicodeDecodeError:
-                raise UserError(
-                    f"the secret of {rule.chap.user} is not text", fix="use chap_secret_file in a profile"
-                ) from None
-            url = f"iscsi://{list_portals(context.array)[0].address}/{config.iqn}"
-            return ProfileEntry(config.site_name, url, rule.chap.user, secret)
-    raise UserError(
-        "no administrator account exists",
-        fix=f"add an [[access]] rule for {ADMIN_INITIATOR_NAME} with admin = true, chap_user and chap_secret_file,"
-        " then run pairvol config reload",
-    )
 
 
 @handles(PORTAL_SET)

@@ -2,6 +2,7 @@
 
 from typing import Any, TypeVar
 
+from storage_model.protocol.management import command_path
 from target.management.commands import (
     backup_restore,
     configuration,
@@ -61,6 +62,7 @@ def _collect(kind: type[_OperationT]) -> dict[str, _OperationT]:
     return table
 
 
-COMMANDS: dict[str, Operation] = _collect(CommandHandler)
+COMMANDS: dict[str, CommandHandler[Any, Any]] = _collect(CommandHandler)
+COMMANDS_BY_PATH = {command_path(name): command for name, command in COMMANDS.items()}
 PEER_STEPS: dict[str, Step[Any, Any]] = _collect(Step)
 INTENTS: dict[str, Intent[Any]] = _collect(Intent)

@@ -9,9 +9,9 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, a
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message, from_json_value, to_json_value
-from storage_model.management.command import DRY_RUN, FORCE, CommandSpec, Request, RequestT, ResultT
+from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, Request, RequestT, ResultT
 from storage_model.management.plan import Plan, SpaceNeed
 from storage_model.management.progress import Progress
 from storage_model.protocol.management import JsonObject
@@ -41,6 +41,8 @@ LOCK, UNLOCK, STEP = "lock", "unlock", "step"
 
 class PeerUnavailable(UserError):
     """The peer is not connected, or the link was lost during a command."""
+
+    code = ErrorCode.PEER_UNAVAILABLE
 
 
 def require_second_site(array: Array) -> "Peer":
@@ -118,6 +120,7 @@ class _Approval:
     is_dry_run: bool = False
     is_forced: bool = False
     is_granted: bool = False
+    has_changes: bool = False
     reservations: ExitStack = field(default_factory=ExitStack)
 
 
@@ -132,7 +135,7 @@ class _DryRunEnded(BaseException):
 class Context:
     """The environment of one command, or of one step that the peer has requested.
 
-    ``origin`` describes who entered the command, and where. ``is_local`` is True for a session on the admin socket.
+    ``origin`` describes who entered the command, and where. ``is_local`` is True for a request on the admin socket.
     A command that changes the configuration holds :meth:`this_site` or :meth:`both_sites`, and leaves that block before
     a long wait. A step runs under the lock of its command.
     """
@@ -190,6 +193,7 @@ class Context:
             raise _DryRunEnded(plan)
         plan.require_confirmation(is_forced=approval.is_forced)
         approval.is_granted = True
+        approval.has_changes |= not plan.is_empty
 
     def require_plan(self) -> None:
         """Raise RuntimeError if this is a command that has not passed :meth:`present`, and so must change nothing."""
@@ -409,11 +413,12 @@ class CommandHandler(Generic[RequestT, ResultT]):
             with approval.reservations:
                 result = await self.function(context, request)
         except _DryRunEnded as ended:
-            return ended.plan.as_json()
-        if not self.is_read_only:
-            context.require_plan()
+            return ended.plan.as_json() | {IS_CHANGED: not ended.plan.is_empty}
         document: JsonObject = result.as_json() if isinstance(result, Message) else to_json_value(result)
-        return document
+        if self.is_read_only:
+            return document
+        context.require_plan()
+        return document | {IS_CHANGED: approval.has_changes}
 
 
 @dataclass(frozen=True, slots=True)
@@ -479,9 +484,11 @@ def _decode(label: str, kind: type[ResultT], document: object) -> ResultT:
         json.dumps(document, ensure_ascii=False).encode()
         return from_json_value(kind, document)
     except UnicodeEncodeError:  # a drop-in cannot store it
-        raise UserError(f"{label}: an argument is not valid UTF-8", fix="use another name or path") from None
+        problem = f"{label}: an argument is not valid UTF-8"
+        raise UserError(problem, fix="use another name or path", code=ErrorCode.INVALID_REQUEST) from None
     except ValueError as error:
-        raise UserError(f"{label}: {error}", fix="use the same version of pairvol as the array") from None
+        fix = "correct the request, or use the same version of pairvol as the array"
+        raise UserError(f"{label}: {error}", fix=fix, code=ErrorCode.INVALID_REQUEST) from None
 
 
 class _SpaceRequest(Request, frozen=True):

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.management.job import JobInfo
 from storage_model.management.progress import Progress
 
@@ -95,6 +95,7 @@ class Jobs:
             raise UserError(
                 f"{holder} is still running",
                 fix="repeat the command when it has ended; see pairvol job list at that site",
+                code=ErrorCode.BUSY,
             ) from None
         self._holder = job
         try:

@@ -2,36 +2,20 @@
 
 import asyncio
 import logging
-import os
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
-from weakref import WeakKeyDictionary
 
-from storage_model.errors import CheckCondition, NotConfirmed, PairvolError, UnknownName, UserError
+from storage_model.errors import ErrorCode, NotConfirmed, PairvolError, UnknownName, UserError
 from storage_model.management.events import make_printable
 from storage_model.management.progress import Progress
 from storage_model.management.snapshot import SnapshotInfo, SnapshotListRequest
-from storage_model.protocol.management import (
-    FIND_ADMIN_SOCKET,
-    MAX_REQUEST_BYTES,
-    POLL_SECONDS,
-    SERVICE_ACTION,
-    Failure,
-    JsonObject,
-    ManagementReply,
-    ManagementRequest,
-)
-from storage_model.protocol.pair_cdb import PAIR_CONTROL_IN, PAIR_CONTROL_OUT
-from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
-from target.array.array import Array, ManagementHandlers
+from target.array.array import Array
 from target.array.reload import Reloader
 from target.events.command_log import describe_command
-from target.iscsi.session import SessionKey
-from target.iscsi.transport import PortalConnection
 from target.management.commands.monitoring import keep_peer_events, record_health_changes
 from target.management.execution.context import LOCK, UNLOCK, Context, Operation, Step, require_trusted_link
 from target.management.execution.jobs import Job, Jobs
@@ -40,39 +24,76 @@ from target.management.reconcile.intents import Intents, StoredIntent
 from target.management.reconcile.shared_catalog import CATALOG, SharedCatalog
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.background_tasks import RunningTasks
-from target.runtime.machine_identity import is_this_machine
-from target.scsi.check_condition import build_check_condition
-from target.scsi.unit.lun_mask import Privilege
-from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 if TYPE_CHECKING:
     from target.management.backup.scheduler import Scheduler
 
 log = logging.getLogger("pairvol.management")
 
-MAX_TASKS = 1024  # jobs, their polls, and the steps of the peer
+MAX_TASKS = 1024  # commands, and the steps of the peer
 MAX_PEER_LOCKS = MAX_RUNNING_CALLS // 2  # each waiting request is a running call, and the holder's steps need calls too
 MAX_UNSENT_PROGRESS_LINES = 64
 
 T = TypeVar("T")
 
 
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """An authenticated client of the API. ``origin`` describes it in logs, and ``is_local`` means the admin socket."""
+
+    origin: str
+    is_local: bool = False
+    is_read_only: bool = False
+
+
 @dataclass(slots=True)
-class _Outbox:
-    """The output of a session's job. ``has_news`` is set while there is progress or an outcome to fetch."""
+class RunningCommand:
+    """The output of a command: its progress, and at its end either ``result`` or ``error``."""
 
     job: Job
-    progress: list[Progress] = field(default_factory=list)
     result: JsonObject | None = None
     error: UserError | None = None
-    has_news: asyncio.Event = field(default_factory=asyncio.Event)
+    _progress: list[Progress] = field(default_factory=list)
+    _has_news: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.result is not None or self.error is not None
 
     def report(self, progress: Progress) -> None:
         """Queue ``progress``. A full queue drops its oldest entry that is not a note."""
-        if len(self.progress) >= MAX_UNSENT_PROGRESS_LINES:
-            self.progress.remove(min(self.progress, key=lambda each: each.is_note))
-        self.progress.append(progress)
-        self.has_news.set()
+        if len(self._progress) >= MAX_UNSENT_PROGRESS_LINES:
+            self._progress.remove(min(self._progress, key=lambda each: each.is_note))
+        self._progress.append(progress)
+        self._has_news.set()
+
+    def end(self, task: "asyncio.Task[JsonObject]") -> None:
+        """Record the outcome of the command's task."""
+        if not task.cancelled():
+            try:
+                self.result = task.result()
+            except UserError as error:
+                self.error = error
+            except Exception as error:  # the client must not wait forever
+                self.error = _describe_bug(error)
+        elif (origin := self.job.cancelled_by) is not None:
+            log.info("%s by %s: cancelled by %s", self.job.command, self.job.origin, origin)
+            fix = "repeat the command to complete it"
+            self.error = UserError(f"cancelled by {origin}", fix=fix, code=ErrorCode.CANCELLED)
+        else:
+            fix = "repeat the command when it has restarted"
+            self.error = UserError("the array is stopping", fix=fix, code=ErrorCode.CANCELLED)
+        self._has_news.set()
+
+    async def take_progress(self, timeout_seconds: float) -> list[Progress]:
+        """Wait for progress, the end of the command or the timeout. Return the progress since the previous call."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_seconds):
+                await self._has_news.wait()
+        self._has_news.clear()
+        progress = list(self._progress)
+        self._progress.clear()
+        return progress
 
 
 @dataclass(slots=True)
@@ -85,7 +106,7 @@ class _PeerLock:
 
 
 class ManagementService:
-    """The server of ``storage_model.protocol.management``. Start the array with ``handlers``; then call ``start``."""
+    """The executor of commands and steps. Start the array with ``execute_call``; then call ``start``."""
 
     def __init__(self, array: Array, reloader: Reloader) -> None:
         self._array = array
@@ -103,11 +124,9 @@ class ManagementService:
             self._intents = Intents(reloader.drop_ins)
             self.scheduler = scheduler.Scheduler(array, reloader, self._catalog, self._list_snapshots)
         self._peer_locks: dict[str, _PeerLock] = {}
-        self._outboxes: WeakKeyDictionary[PortalConnection, _Outbox] = WeakKeyDictionary()
         self._tasks = RunningTasks()
         self._is_started = asyncio.Event()
         self._is_stopping = False
-        self.handlers = ManagementHandlers(self._execute_task, self._execute_call)
 
     def start(self) -> None:
         """Run the commands and steps that have arrived while the array was starting, and all later ones."""
@@ -142,7 +161,7 @@ class ManagementService:
             raise UserError.of(error) from None
         except Exception as error:  # a bug in one intent must not end the others
             log.debug("%s", name, exc_info=error)
-            raise UserError(f"internal error: {type(error).__name__}: {error}", fix="report this bug") from None
+            raise _describe_bug(error) from None
 
     async def stop(self) -> None:
         """Cancel all commands and steps. Their stored intents are resumed after the next start."""
@@ -181,91 +200,44 @@ class ManagementService:
             task.cancel()
         return task
 
-    async def _execute_task(self, task: ScsiTask) -> TaskOutcome:
-        """Execute a SCSI command that is addressed to the management LUN."""
-        nexus, cdb = task.nexus, task.cdb.ljust(16, b"\0")
-        connection = self._array.portal.sessions.get(SessionKey(nexus.initiator_name, nexus.isid, nexus.target_port))
-        if connection is None or cdb[0] not in (PAIR_CONTROL_IN, PAIR_CONTROL_OUT) or cdb[1] != SERVICE_ACTION:
-            return _illegal_request(AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
-        if cdb[0] == PAIR_CONTROL_IN:
-            return await self._spawn(self._poll(connection))  # a command begins outside of a task, so it has no timeout
-        if connection in self._outboxes or len(self._tasks) >= MAX_TASKS:
-            return TaskOutcome(ScsiStatus.BUSY)
-        try:
-            request = ManagementRequest.decode(task.data_out[:MAX_REQUEST_BYTES])
-        except ValueError:
-            return _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST)
-        job = Job(describe_command(request.command, request.arguments), connection.origin)
-        outbox = self._outboxes[connection] = _Outbox(job)
-        _ = self._spawn(self._run_job(outbox, request, connection))
-        return TaskOutcome(transfer_length_bytes=len(task.data_out))
+    @contextmanager
+    def running(self, command: Operation, arguments: JsonObject, caller: Caller) -> Iterator[RunningCommand]:
+        """Start a command. Raises UserError if ``caller`` may not run it, or if too many are running.
 
-    async def _poll(self, connection: PortalConnection) -> TaskOutcome:
-        if (outbox := self._outboxes.get(connection)) is None:
-            return _illegal_request(AscAscq.COMMAND_SEQUENCE_ERROR)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(POLL_SECONDS):
-                await outbox.has_news.wait()
-        error = None if outbox.error is None else Failure.of(outbox.error)
-        data = ManagementReply(tuple(outbox.progress), outbox.result, error).encode()
-        outbox.progress.clear()
-        outbox.has_news.clear()
-        if outbox.result is not None or error is not None:
-            self._outboxes.pop(connection, None)
-        return TaskOutcome(data_in=data, transfer_length_bytes=len(data))
-
-    async def _run_job(self, outbox: _Outbox, request: ManagementRequest, connection: PortalConnection) -> None:
-        job = outbox.job
+        A read-only command is cancelled at the end of the block. Any other is a job, and continues.
+        """
+        job = Job(describe_command(command.name, arguments), caller.origin)
+        self._authorize(command, job, caller)
+        if len(self._tasks) >= MAX_TASKS:
+            raise UserError("the array is running too many commands", fix="try again later", code=ErrorCode.BUSY)
+        running = RunningCommand(job)
+        context = self.new_context(job.origin, is_local=caller.is_local, progress=running.report)
+        task = self._spawn(self._run_job(command, replace(context, job=job), arguments))
+        task.add_done_callback(running.end)
         try:
-            if request.command == FIND_ADMIN_SOCKET:
-                outbox.result = self._find_admin_socket(connection, request.arguments.get("connection"))
-                return
-            command = self._authorize(request, connection)
-            context = self.new_context(job.origin, is_local=connection.local_user is not None, progress=outbox.report)
-            if not command.is_read_only:
-                log.info("%s by %s: started", job.command, job.origin)
-            with nullcontext() if command.is_read_only else self._jobs.listing(job):
-                outbox.result = await self._run(request.command, command, replace(context, job=job), request.arguments)
-        except UserError as error:
-            outbox.error = error
-        except asyncio.CancelledError:
-            outbox.error = UserError("the array is stopping", fix="repeat the command when it has restarted")
-            if job.cancelled_by is not None:
-                log.info("%s by %s: cancelled by %s", job.command, job.origin, job.cancelled_by)
-                outbox.error = UserError(f"cancelled by {job.cancelled_by}", fix="repeat the command to complete it")
-            raise
+            yield running
         finally:
-            outbox.has_news.set()
+            if command.is_read_only:
+                task.cancel()
 
-    def _find_admin_socket(self, connection: PortalConnection, ends: object) -> JsonObject:
-        """Return the state directory. On the admin socket, first check that a session has these TCP ``ends``."""
-        state_dir, portal = self._array.config.state_dir, self._array.portal
-        if connection.local_user and not any(ends == [each.peer, each.local_address] for each in portal.logged_in):
-            raise UserError("that connection does not lead to this array", fix="use -a STATE_DIR on its machine")
-        if state_dir is None or not (connection.local_user or is_this_machine(connection.host)):
-            raise UserError("the admin socket is not available to this session", fix="use -a STATE_DIR on its machine")
-        return {"state_dir": os.path.abspath(state_dir)}
-
-    def _authorize(self, request: ManagementRequest, connection: PortalConnection) -> Operation:
-        """Return the requested command if the session may run it. Otherwise log the attempt and raise UserError."""
-        commands, _ = _load_tables()
-        name, command = request.command, commands.get(request.command)
-        if command is None:
-            raise UserError(f"the array has no command {name[:40]!r}", fix="use the pairvol of the array's version")
-        if not connection.mask.permits(Privilege.MONITOR if command.is_read_only else Privilege.MANAGE):
+    def _authorize(self, command: Operation, job: Job, caller: Caller) -> None:
+        """Log the attempt and raise UserError unless ``caller`` may run ``command``."""
+        if caller.is_read_only and not command.is_read_only:
             reason = "needs an administrator"
-            fix = (
-                "run pairvol on the array's machine, or log in with the account of an access rule that has admin = true"
-                " and is not read_only"
-            )
-        elif command.local_only and connection.local_user is None:
-            reason, fix = "takes a path or prints a secret", "run it on the array's machine"
+            fix = "use a token that is not read-only, or run it on the array's machine"
+        elif command.local_only and not caller.is_local:
+            reason = "takes a path or prints a secret"
+            fix = "run it on the array's machine"
         else:
-            return command
-        self._array.command_log.log_refusal(
-            describe_command(name, request.arguments), connection.origin, f"it {reason}"
-        )
-        raise UserError(f"{name} {reason}", fix=fix)
+            return
+        self._array.command_log.log_refusal(job.command, job.origin, f"it {reason}")
+        raise UserError(f"{command.name} {reason}", fix=fix, code=ErrorCode.FORBIDDEN)
+
+    async def _run_job(self, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
+        if not command.is_read_only:
+            log.info("%s by %s: started", context.job.command, context.origin)
+        with nullcontext() if command.is_read_only else self._jobs.listing(context.job):
+            return await self._run(command.name, command, context, arguments)
 
     async def _run(self, name: str, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
         """Run a command or a step, and log its outcome unless it is read-only. Raises only UserError."""
@@ -286,14 +258,14 @@ class ManagementService:
                 raise await find_at_peer(context, error.name, error.snapshot, command=name) or error from None
             raise UserError.of(error) from None
         except Exception as error:  # a bug in a command must not stop the array
-            failure = f"internal error: {type(error).__name__}: {error}"
-            log.error("%s by %s: %s", label, context.origin, failure)
+            failure = _describe_bug(error)
+            log.error("%s by %s: %s", label, context.origin, failure.problem)
             log.debug("%s", label, exc_info=error)
-            raise UserError(failure, fix="report this bug") from None
+            raise failure from None
         log.log(level, "%s by %s: completed", label, context.origin)
         return result
 
-    async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
+    async def execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
         """Execute a call of the peer: exchange the catalog, take or release the command lock, or run a step."""
         if method == CATALOG:
             return await self.new_context(self._array.sites.peer).catalog.answer(connection, message)
@@ -303,7 +275,7 @@ class ManagementService:
         if method == LOCK:
             require_trusted_link(self._array)
             if len(self._tasks) >= MAX_TASKS or len(self._peer_locks) >= MAX_PEER_LOCKS:
-                raise UserError(f"too many commands are waiting at {site}", fix="try again later")
+                raise UserError(f"too many commands are waiting at {site}", fix="try again later", code=ErrorCode.BUSY)
             lock = self._peer_locks[lock_id] = _PeerLock()
             job = Job(make_printable(str(message.get("command"))), origin)
             _ = self._spawn(self._hold_lock(connection, lock_id, lock, job))
@@ -321,7 +293,9 @@ class ManagementService:
         if not step.is_read_only:
             require_trusted_link(self._array)
             if step.needs_lock and (lock is None or lock.is_released.is_set()):
-                raise UserError(f"the command was cancelled at {site}", fix="repeat it to complete it")
+                raise UserError(
+                    f"the command was cancelled at {site}", fix="repeat it to complete it", code=ErrorCode.CANCELLED
+                )
         task = self._spawn(self._run(name, step, self.new_context(origin), arguments))
         if lock is not None:
             lock.steps.append(task)
@@ -336,7 +310,7 @@ class ManagementService:
         Steps that have started are completed first.
         """
         ends = [asyncio.create_task(event.wait()) for event in (lock.is_released, connection.closed)]
-        refusal = UserError("the command was cancelled", fix="repeat it")
+        refusal = UserError("the command was cancelled", fix="repeat it", code=ErrorCode.CANCELLED)
         try:
             with self._jobs.listing(job):
                 async with self._jobs.locked(job):
@@ -364,5 +338,5 @@ def _load_tables() -> tuple[Mapping[str, Operation], Mapping[str, Step[Any, Any]
     return COMMANDS, PEER_STEPS
 
 
-def _illegal_request(code: AscAscq) -> TaskOutcome:
-    return build_check_condition(CheckCondition(SenseKey.ILLEGAL_REQUEST, code), None)
+def _describe_bug(error: Exception) -> UserError:
+    return UserError(f"internal error: {type(error).__name__}: {error}", fix="report this bug", code=ErrorCode.INTERNAL)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec import field
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.protocol.management import Failure, JsonObject
@@ -85,7 +85,7 @@ class RpcConnection:
             if (reply := self._replies.get(message.id)) is not None and not reply.done():
                 reply.set_result(message)
         elif not self._can_run(message.id):
-            failure = Failure("too many commands are running at the peer", "try again later")
+            failure = Failure("too many commands are running at the peer", "try again later", ErrorCode.BUSY)
             self._send_message(RpcMessage(message.id, error=failure))
         else:
             self._running.add(asyncio.create_task(self._execute(message.id, message.method, message.arguments)))

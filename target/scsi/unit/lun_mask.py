@@ -13,8 +13,8 @@ class Role(Enum):
     """The control over the array that an I_T nexus has, in addition to I/O."""
 
     HOST = "admitted by an access rule without admin = true: no pair control, except to arbitrate a quorum disk"
-    ANONYMOUS = "the array has no access rules: pair control, but no change of the configuration"
-    ADMIN = "admitted by an access rule with admin = true: all commands"
+    ANONYMOUS = "the array has no access rules: pair control"
+    ADMIN = "admitted by an access rule with admin = true: pair control"
 
 
 class Privilege(Enum):
@@ -22,7 +22,6 @@ class Privilege(Enum):
 
     MONITOR = "read the state and configuration of the whole array"
     CONTROL_PAIRS = "PAIR CONTROL OUT"
-    MANAGE = "change the configuration"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +53,7 @@ class LunMask:
 
     def permits(self, privilege: Privilege) -> bool:
         """Return True if the nexus may run the operator commands of class ``privilege``."""
-        if self.role is Role.HOST or (self.read_only and privilege is not Privilege.MONITOR):
-            return False
-        return self.role is Role.ADMIN or privilege is not Privilege.MANAGE
+        return self.role is not Role.HOST and (privilege is Privilege.MONITOR or not self.read_only)
 
     def revokes_access(self, old: "LunMask", luns: Collection[int]) -> bool:
         """Return True if this mask becomes read-only, or hides all of ``luns`` that the ``old`` mask showed."""

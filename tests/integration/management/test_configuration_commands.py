@@ -8,9 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.management_client import run_command
 from storage_model.errors import UserError
-from storage_model.protocol.management import ManagementRequest
 from target.cli.main import main
 from target.harness.arrays import Array
 from target.harness.processes import free_port
@@ -52,12 +50,8 @@ async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: A
 async def test_drop_ins_extend_the_file_and_the_socket_ignores_access_rules(array: Array, tmp_path: Path) -> None:
     state = tmp_path / "state"
     assert stat.S_IMODE((state / "admin.sock").stat().st_mode) == 0o600
-    session = await array.connect("iqn.2026-11.org.example:host")
-    with pytest.raises(UserError, match="reload needs an administrator"):
-        await run_command(session, ManagementRequest("config reload"))
-    with pytest.raises(UserError, match="no command 'format'"):
-        await run_command(session, ManagementRequest("format"))
-    session.close()
+    with pytest.raises(UserError, match="no command '/v1/format'"):
+        await manage(state, "format")
     drop_in = {"volumes": [{"name": "log", "size": "1MiB"}], "access": [{"initiator": "iqn.2026-11.org.example:x"}]}
     DropInStore(state).write({"volume-log": drop_in})
     changes = ["volume log: added", "access rule for iqn.2026-11.org.example:x: added"]
@@ -68,7 +62,7 @@ async def test_drop_ins_extend_the_file_and_the_socket_ignores_access_rules(arra
     assert (tmp_path / "site.toml").read_text() == CONFIG
     await array.stop()
     stopped = await local_cli(state, "config", "reload")
-    assert stopped.status == 2 and "no array is running" in stopped.error
+    assert stopped.status == 3 and "no array is running" in stopped.error
 
 
 async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: Array, tmp_path: Path) -> None:

@@ -11,13 +11,11 @@ from typing import Any
 
 import pytest
 
-from initiator_shim.management_client import run_command
 from initiator_shim.pair_client import PairRefused, send_pair_control
 from initiator_shim.pyscsi_commands import Reserve6
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
 from storage_model.errors import UserError
-from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
@@ -39,11 +37,9 @@ async def run_commands(berlin: SiteArray, paris: SiteArray) -> None:
     """Run accepted and refused commands, on the admin socket of berlin and over iSCSI at paris."""
     admin, remote = await connect_admin(berlin.state), await paris.connect(OPERATOR)
     await send_pair_control(admin, 0, PairControlOut(PairOut.CREATE, PairOption.NO_COPY), b"", TIMEOUT_SECONDS)
-    await run_command(admin, ManagementRequest("config reload"), TIMEOUT_SECONDS)
+    await manage(berlin.state, "config reload")
     with pytest.raises(PairRefused):
         await send_pair_control(remote, 1, PairControlOut(PairOut.SPLIT), b"", TIMEOUT_SECONDS)
-    with pytest.raises(UserError):
-        await run_command(remote, ManagementRequest("config reload"), TIMEOUT_SECONDS)
     await asyncio.gather(admin.logout(), remote.logout())
 
 

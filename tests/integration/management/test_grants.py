@@ -7,13 +7,12 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.chap import ChapCredentials
+from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import LoginRefused, SessionError
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
-from storage_model.protocol.management import ManagementRequest
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.harness.waiting import wait_until
 from tests.support.grants import can_read, list_grants
@@ -87,7 +86,7 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
         assert [grant["kind"] for grant in remaining] == ["admin", "link", "link"]
         assert remaining[1]["detail"] != link["detail"]
         with pytest.raises(SessionError):
-            await run_command(session, ManagementRequest("health", {}), TIMEOUT_SECONDS)
+            await report_luns(session, TIMEOUT_SECONDS)
         for site in (berlin, paris):
             with pytest.raises(LoginRefused):
                 await log_in_as_admin(site, secret)

@@ -10,15 +10,14 @@ from typing import Any
 
 import pytest
 
-from initiator_shim.management_client import call_array
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from target.cli.connection import call_array
 from target.cli.main import main
 from target.harness.processes import Completed
 from target.harness.waiting import wait_until
-from tests.support.cli import cli
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 
@@ -217,14 +216,6 @@ async def test_interrupted_forwarded_swap_leaves_no_split(sites: Sites, monkeypa
     await sites.restore_link()
     await sites.succeed("berlin", "wait db")
     assert "the primary site is paris" in await sites.succeed("berlin", line)
-
-
-async def test_verify_without_an_account_uses_the_admin_socket_at_either_site(sites: Sites) -> None:
-    for array in (sites.a, sites.b):
-        array.config.write_text(array.config.read_text() + '\n[[access]]\ninitiator = "*"\n')
-        await manage(array.state, "config reload")
-        status, _, error = await cli(array.port, "volume", "verify", "db")
-        assert status == 0 and "using the admin socket" in error, error
 
 
 @pytest.mark.parametrize("adviser", ["verify", "health"])

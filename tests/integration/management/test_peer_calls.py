@@ -37,7 +37,7 @@ async def bench() -> AsyncIterator[Bench]:
     service = ManagementService(array, Mock(wait_for_reload=AsyncMock()))
     service._is_started.set()
     peer = RpcConnection(lambda frame: call_soon(array.peer.rpc.receive, frame), reject_call)
-    array.peer.rpc = RpcConnection(lambda frame: call_soon(peer.receive, frame), service._execute_call)
+    array.peer.rpc = RpcConnection(lambda frame: call_soon(peer.receive, frame), service.execute_call)
     yield Bench(array, service, peer)
     await service.stop()
 

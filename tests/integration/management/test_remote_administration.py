@@ -1,39 +1,23 @@
-"""``pairvol`` at a portal: with the printed profile, and without an account."""
+"""Management commands that are given the URL of a portal."""
 
 import asyncio
+import json
 from contextlib import closing, suppress
 from pathlib import Path
 
-import pytest
-
-from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused, send_pair_control
-from scripts.harness.managed_sites import ManagedSites, run_module
-from storage_model.protocol.pair_cdb import PairControlOut, PairOut
-from target.cli.connection import AnonymousSession
+from scripts.harness.managed_sites import run_module
 from target.harness.arrays import Array
+from target.harness.processes import Completed
 
-SET_FAULTS = PairControlOut(PairOut.SET_FAULTS)
-
-
-@pytest.mark.slow
-async def test_printed_profile_manages_both_sites_and_survives_the_loss_of_one(tmp_path: Path) -> None:
-    async with ManagedSites(tmp_path, has_witness=False) as sites:
-        profile = tmp_path / "profile.toml"
-        profile.touch(0o600)
-        profile.write_text((await sites["berlin"].cli("config", "profile")).output)
-        remote = "target", "--profile", str(profile)
-        reloaded = await run_module(*remote, "-a", "paris", "config", "reload")
-        assert reloaded.output.startswith("paris: configuration reloaded")
-        assert "run it on the array's machine" in (await run_module(*remote, "config", "profile")).error
-        await sites["berlin"].kill()
-        listed = await run_module(*remote, "host", "list")
-        assert listed.status == 0 and "berlin: cannot connect" in listed.error and "paris" in listed.output
+OPTIONS = "--portal", "127.0.0.1:0", "--volume", "1MiB"
 
 
-async def test_admin_socket_replaces_a_missing_role_only_if_it_belongs_to_the_same_array(tmp_path: Path) -> None:
-    options = "--portal", "127.0.0.1:0", "--volume", "1MiB", "--allow-faults", "--access", "initiator=*"
-    array, other = (Array(tmp_path, *options, "--state-dir", str(tmp_path / name), name=name) for name in "ab")
+async def reload_at(port: int) -> Completed:
+    return await run_module("target", "-a", f"iscsi://127.0.0.1:{port}", "config", "reload", "--json")
+
+
+async def test_portal_leads_to_the_admin_socket_only_if_that_belongs_to_the_same_array(tmp_path: Path) -> None:
+    array, other = (Array(tmp_path, *OPTIONS, "--state-dir", str(tmp_path / name), name=name) for name in "ab")
     has_relayed = asyncio.Event()
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -46,24 +30,23 @@ async def test_admin_socket_replaces_a_missing_role_only_if_it_belongs_to_the_sa
         await asyncio.gather(copy(reader, to_array), copy(from_array, writer))
         has_relayed.set()
 
-    async def set_faults(kind: type[IscsiSession], address: tuple[str, int] | None = None) -> None:
-        session = await kind.connect(*(address or array.address), array.iqn, timeout=30)
-        try:
-            await send_pair_control(session, 0, SET_FAULTS, b"", 30)
-        finally:
-            await session.logout()
-
     try:
         await asyncio.gather(array.start(), other.start())
-        with pytest.raises(PairRefused, match="lacks admin = true"):
-            await set_faults(IscsiSession)
-        await set_faults(AnonymousSession)
+        assert (await reload_at(array.port)).status == 0
         async with await asyncio.start_server(relay, "127.0.0.1", 0) as proxy:  # it could change any reply
-            with pytest.raises(PairRefused, match="lacks admin = true"):
-                await set_faults(AnonymousSession, proxy.sockets[0].getsockname())
+            assert json.loads((await reload_at(proxy.sockets[0].getsockname()[1])).output)["code"] == "forbidden"
             await has_relayed.wait()
         (tmp_path / "b/admin.sock").replace(tmp_path / "a/admin.sock")
-        with pytest.raises(PairRefused, match="lacks admin = true"):
-            await set_faults(AnonymousSession)
+        assert json.loads((await reload_at(array.port)).output)["code"] == "forbidden"
     finally:
         await asyncio.gather(array.stop(), other.stop())
+
+
+async def test_host_does_not_learn_the_state_directory(tmp_path: Path) -> None:
+    options = *OPTIONS, "--state-dir", str(tmp_path / "a"), "--access", "initiator=*"
+    array = await Array(tmp_path, *options, name="array").start()
+    try:
+        refused = await reload_at(array.port)
+    finally:
+        await array.stop()
+    assert refused.status == 2 and "use -a STATE_DIR" in refused.error and str(tmp_path) not in refused.error

@@ -29,6 +29,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_persistent_reservation import decode_full_status
+from target.api.client import Unreachable
 from target.configuration.witness import parse_witness
 from target.harness.waiting import wait_until
 from target.management.setup import commands
@@ -87,7 +88,7 @@ async def until_protected(*arrays: ManagedSite) -> None:
         return (await array.status(DB)).protection is Protection.PROTECTED
 
     for array in arrays:
-        await wait_until(partial(is_protected, array), within=TIMEOUT_SECONDS, retry_on=(SessionError,))
+        await wait_until(partial(is_protected, array), within=TIMEOUT_SECONDS, retry_on=(SessionError, Unreachable))
 
 
 async def until_state(array: ManagedSite, lun: int, state: PairState) -> None:

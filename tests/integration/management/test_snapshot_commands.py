@@ -10,12 +10,10 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.management_client import run_command
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.management import ManagementRequest
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
 from tests.support import pausing_array
@@ -258,13 +256,6 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
         await restore(berlin, "one")
     listed = (await berlin.cli("snapshot", "list", "shop")).output.splitlines()
     assert [line.split()[:3] for line in listed[1:]] == [["shop", "one", "berlin"], ["db", "two", "paris"]]
-
-    await berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
-    host = await berlin.connect(HOST)
-    for verb in ("create", "restore", "delete"):
-        with pytest.raises(UserError, match="needs an administrator"):
-            await run_command(host, ManagementRequest(f"snapshot {verb}", {"name": "shop", "snapshot": "one"}), 30)
-    await host.logout()
 
     await paris.kill()
     with pytest.raises(UserError, match=r"snapshot one of shop at berlin is lost; .*--force"):

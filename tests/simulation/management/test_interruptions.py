@@ -3,7 +3,7 @@
 import pytest
 
 from scripts.harness.managed_sites import run_module
-from target.cli.client import ClientCommand
+from target.cli.client import ConnectedCommand
 from target.cli.table import load_commands
 from tests.matrix.commands import READ_ONLY_COMMANDS
 from tests.simulation.management.invocations import INVOCATIONS, NOT_INTERRUPTED
@@ -30,7 +30,7 @@ def list_failures(results: list[CellResult]) -> list[str]:
 
 
 def test_each_changing_command_is_interrupted_or_has_a_reason() -> None:
-    changing = {each.name for each in load_commands() if isinstance(each, ClientCommand)} - READ_ONLY_COMMANDS
+    changing = {each.name for each in load_commands() if isinstance(each, ConnectedCommand)} - READ_ONLY_COMMANDS
     assert {each.command for each in INVOCATIONS} == changing - NOT_INTERRUPTED.keys()
     assert NOT_INTERRUPTED.keys() <= changing
 

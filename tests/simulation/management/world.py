@@ -8,10 +8,9 @@ import asyncio
 import io
 import os
 import sqlite3
-import struct
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,14 +21,19 @@ from unittest.mock import patch
 
 import target.array.array
 import target.array.reload
+import target.iscsi.portal
 from storage_model.errors import PairvolError
+from storage_model.process.locations import ADMIN_SOCKET, ISCSI_SOCKET
 from target.array.array import Array
 from target.array.health import HealthMonitor
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.cli.arguments import parse_arguments
 from target.iscsi.portal import AdminConnection, IscsiPortal
+from target.management.services.api import server as api_server
+from target.management.services.api.server import ApiServer
 from target.management.services.join_service import JoinService
+from target.network.listener import Client
 from target.replication.link import transport as link_transport
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads
@@ -44,7 +48,7 @@ from tests.simulation.witness import SimulatedEtcd
 
 ADDRESSES = {"berlin": "127.0.0.1", "paris": "127.0.0.2"}
 """The address of each site, which is also the name of its simulated machine."""
-_ADMIN_PORT = 1
+_SOCKET_PORTS = {ADMIN_SOCKET: 1, ISCSI_SOCKET: 2}
 _THREAD_SECONDS = 0.001
 _UNREACHABLE = 2
 
@@ -65,14 +69,6 @@ class Reply:
     status: int
     output: str
     error: str
-
-
-class _RootConnection(AdminConnection):
-    """A simulated connection on the admin socket, whose peer is root."""
-
-    def _identify(self, transport: asyncio.BaseTransport) -> Any:
-        socket = SimpleNamespace(getsockopt=lambda *option: struct.pack("3i", 1, 0, 0))
-        return super()._identify(cast(asyncio.BaseTransport, SimpleNamespace(get_extra_info=lambda name: socket)))
 
 
 class Site:
@@ -181,8 +177,11 @@ class World(Environment):
             (HealthMonitor, "start", start_health),  # with real files, it can run
             (JoinService, "start", _do_nothing),  # the simulated network lacks asyncio's TLS
             (link_transport, "is_loopback", lambda host: False),  # it would tune a real socket
-            (IscsiPortal, "start_admin_socket", _listen_as_admin_socket),
-            (self.loop, "create_unix_connection", self._connect_to_admin_socket),
+            (IscsiPortal, "start_unix_socket", _listen_on_iscsi_socket),
+            (ApiServer, "listen_on_admin_socket", _listen_on_admin_socket),
+            (target.iscsi.portal, "find_peer_user", lambda socket: "root"),
+            (api_server, "find_peer_user", lambda socket: "root"),
+            (self.loop, "create_unix_connection", self._connect_to_socket),
             (target.array.array, "load_configured_witness", lambda config: config.witness and self._open_witness()),
             (target.array.reload, "load_witness", lambda config, peer_host: self._open_witness()),
             (WorkerThreads, "run", lambda threads, work: self._run_in_thread(work)),
@@ -211,8 +210,8 @@ class World(Environment):
     def _open_witness(self) -> object:
         return self.etcd.seen_by(self._current_site.machine.name)
 
-    async def _connect_to_admin_socket(self, factory: Callable[[], asyncio.BaseProtocol], path: str) -> object:
-        return await self.network.connect(factory, ADDRESSES[Path(path).resolve().parent.name], _ADMIN_PORT)
+    async def _connect_to_socket(self, factory: Callable[[], asyncio.BaseProtocol], path: str) -> object:
+        return await self.network.connect(factory, *_find_port(Path(path).resolve()))
 
     def _make_thread(self, target: Callable[..., object], args: tuple[object, ...] = (), **_: object) -> object:
         return SimpleNamespace(start=lambda: self._run_in_thread(partial(target, *args)))
@@ -270,8 +269,24 @@ async def _do_nothing(_: object) -> None:
     pass
 
 
-async def _listen_as_admin_socket(portal: IscsiPortal, path: Path) -> None:
+async def _listen_on_iscsi_socket(portal: IscsiPortal, path: Path) -> None:
     path.touch()
-    factory = partial(_RootConnection, portal, min(portal.groups))
-    server = await asyncio.get_running_loop().create_server(factory, ADDRESSES[path.parent.name], _ADMIN_PORT)
-    portal._servers.append(server)
+    factory = partial(AdminConnection, portal, min(portal.groups))
+    portal._servers.append(await asyncio.get_running_loop().create_server(factory, *_find_port(path)))
+
+
+async def _listen_on_admin_socket(server: ApiServer, path: Path) -> None:
+    """Serve the real HTTP on the simulated network. The listener is left out, because it needs real sockets."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError, EOFError):
+            await server._serve(Client(reader, writer, "", lambda: None))
+        writer.close()
+
+    path.touch()
+    server._local._server = await asyncio.start_server(serve, *_find_port(path))
+
+
+def _find_port(socket_path: Path) -> tuple[str, int]:
+    """Return the simulated TCP address that stands for a Unix socket in a state directory."""
+    return ADDRESSES[socket_path.parent.name], _SOCKET_PORTS[socket_path.name]

@@ -45,7 +45,7 @@ from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, 
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState, mark_shared_names
 from target.cli.arguments import parse_arguments
-from target.cli.client import ClientCommand
+from target.cli.client import ConnectedCommand
 from target.cli.commands.cci.pairs import build_pair_command
 from target.cli.connection import select_array
 from target.cli.main import main
@@ -568,7 +568,7 @@ def test_help_of_a_cci_change_lists_its_exit_statuses(verb: str, capsys: pytest.
     ("arguments", "message"),
     [
         (["-a", "127.0.0.1:3260", "status"], "--array 127.0.0.1:3260: no such directory; expected iscsi://"),
-        (["-a", "127.0.0.1", "status"], "also needs the account that pairvol config profile prints"),
+        (["-a", "127.0.0.1", "status"], "needs the profile that pairvol token add prints"),
         (["-a", "iscsi://127.0.0.1:x", "status"], "the port must be a number"),
         (["-a", "iscsi://127.0.0.1:1", "status"], "cannot connect to 127.0.0.1:1"),
         (["-a", "iscsi://127.0.0.1:1", "pair", "wait", "p", "PAIRED"], "STATE: invalid choice: 'PAIRED'"),
@@ -601,7 +601,7 @@ def test_help_of_a_cci_change_lists_its_exit_statuses(verb: str, capsys: pytest.
 )
 def test_user_errors_are_one_line(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
     exit_code_is_result = {"pairvolchk", "pairevtwait", "horctakeover"} & set(arguments)
-    assert main(arguments) == (242 if exit_code_is_result else 2)
+    assert main(arguments) == (242 if exit_code_is_result else 3 if "cannot connect" in message else 2)
     error = capsys.readouterr().err
     assert error.startswith("pairvol: ") and message in error and error.count("\n") == 1
 
@@ -665,7 +665,7 @@ def test_closed_connection_error_names_the_array(capsys: pytest.CaptureFixture[s
         address = "{}:{}".format(*server.getsockname())
         hang_up = threading.Thread(target=lambda: server.accept()[0].close())
         hang_up.start()
-        assert main(["-a", f"iscsi://{address}", "status"]) == 2
+        assert main(["-a", f"iscsi://{address}", "status"]) == 3
         hang_up.join()
     error = capsys.readouterr().err
     assert error.startswith(f"pairvol: {address}: the ") and error.count(address) == error.count("\n") == 1
@@ -675,10 +675,10 @@ def test_every_command_that_changes_something_has_a_dry_run() -> None:
     lacking = set()
     for command in load_commands():
         command.declare(parser := argparse.ArgumentParser())
-        if isinstance(command, ClientCommand) and "--dry-run" not in parser._option_string_actions:
+        if isinstance(command, ConnectedCommand) and "--dry-run" not in parser._option_string_actions:
             lacking.add(command.name)
     assert lacking == {
-        "health", "status", "events", "pair wait", "config show", "config profile",
+        "health", "status", "events", "pair wait", "config show",
         *(f"{noun} list" for noun in ("volume", "host", "snapshot", "backup", "site", "job")),
         *(f"cci pair{verb}" for verb in ("display", "volchk", "curchk", "evtwait")),
     }  # fmt: skip

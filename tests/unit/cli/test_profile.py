@@ -7,17 +7,18 @@ import pytest
 
 from storage_model.errors import UserError
 from target.cli.arguments import parse_arguments
-from target.cli.connection import _select_endpoints, select_array
+from target.cli.connection import select_array, select_endpoints
+from target.cli.main import main
 
 PROFILE = """
-chap_user = "admin"
-chap_secret = "correct horse battery"
+token = "pa1secret"
+fingerprint = "00ff"
 [[arrays]]
 site = "berlin"
-url = "iscsi://192.0.2.1"
+url = "https://192.0.2.1"
 [[arrays]]
 site = "paris"
-url = "iscsi://192.0.2.2"
+url = "https://192.0.2.2"
 """
 
 
@@ -35,7 +36,7 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def select(command: str) -> list[str]:
     args = parse_arguments(command.split())
-    endpoints = _select_endpoints(select_array(args), "--array", args, args.command.get_site_rule(args))
+    endpoints = select_endpoints(select_array(args), "--array", args, args.command.get_site_rule(args))
     return [endpoint.site or endpoint.url for endpoint in endpoints]
 
 
@@ -59,10 +60,6 @@ def test_command_selects_the_arrays(command: str, sites: list[str]) -> None:
         "pair takeover db",
         "pair swap db",
         "pair throttle db 1M",
-        "cci horctakeover db",
-        "cci paircreate db",
-        "cci pairresync db --swap",
-        "cci pairsplit db -S --force",
     ],
 )
 def test_command_that_depends_on_the_site_needs_one(command: str) -> None:
@@ -74,9 +71,11 @@ def test_command_that_depends_on_the_site_needs_one(command: str) -> None:
     ("old", "new", "message"),
     [
         ('site = "paris"', 'site = "rome"', "has no such site; use berlin or rome"),
-        ("chap_user", "chap_usr", "did you mean chap_user?"),
-        ('chap_user = "admin"', "", "set chap_user together with"),
-        ("iscsi://192.0.2.2", "192.0.2.2", "expected iscsi://"),
+        ("token", "tokn", "did you mean token?"),
+        ('fingerprint = "00ff"', "", "fingerprint is missing"),
+        ("00ff", "0xff", "fingerprint is not hexadecimal"),
+        ("pa1secret", "pa1 secret", "token must be one word"),
+        ("https://192.0.2.2", "iscsi://192.0.2.2", "expected https://"),
         ("[[arrays]]", "[[array]]", "needs an [[arrays]] section"),
     ],
 )
@@ -90,3 +89,8 @@ def test_secret_that_other_users_can_read_is_rejected(profile: Path) -> None:
     profile.chmod(0o644)
     with pytest.raises(UserError, match="chmod 600"):
         select("status")
+
+
+def test_scsi_command_refuses_a_profile(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["cci", "pairsplit", "db", "-a", "paris"]) == 2
+    assert "give --array a state directory or iscsi://" in capsys.readouterr().err

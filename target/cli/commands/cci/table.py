@@ -7,6 +7,10 @@ from initiator_shim.pair_control.cci import translate_cci_options
 from target.cli.commands.cci import pairs, states, takeover
 
 COMMANDS = [
-    replace(command, translate=partial(translate_cci_options, name=command.name.removeprefix("cci ")))
+    replace(
+        command,
+        translate=partial(translate_cci_options, name=command.name.removeprefix("cci ")),
+        unreachable_status=command.error_status,
+    )
     for command in (*pairs.COMMANDS, *states.COMMANDS, *takeover.COMMANDS)
 ]

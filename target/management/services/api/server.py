@@ -1,0 +1,185 @@
+"""The server of the HTTP API in ``storage_model.protocol.management``. [IO]
+
+A request is authenticated before its body is read or its path is looked up, so that a client without a token learns
+nothing. The management service then starts the command in a task of its own, and the connection only relays its output.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Mapping
+from http import HTTPStatus
+from pathlib import Path
+
+from storage_model.errors import ErrorCode, UserError
+from storage_model.formats import decode_json, encode_json
+from storage_model.management.progress import Progress
+from storage_model.protocol.management import (
+    HTTP_STATUSES,
+    JSON_TYPE,
+    KEEPALIVE_SECONDS,
+    MAX_REQUEST_BYTES,
+    OPENAPI_PATH,
+    SESSION_HEADER,
+    STREAM_TYPE,
+    Failure,
+    JsonObject,
+    StreamLine,
+)
+from target.array.array import Array
+from target.management.commands.table import COMMANDS_BY_PATH
+from target.management.services.api.openapi import encode_openapi
+from target.management.services.command_service import Caller, ManagementService, RunningCommand
+from target.network.http import HttpError, HttpServerStream, RequestHead
+from target.network.listener import Client, Listener
+from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
+
+log = logging.getLogger("pairvol.management")
+
+TRANSFER_TIMEOUT_SECONDS = 30.0
+"""The time limit for a client to begin its next request, to send it, and to accept each part of the response."""
+_LINGER_SECONDS = 2.0
+_COMMON_HEADERS = {"Cache-Control": "no-store"}
+
+
+class ApiServer:
+    """The listeners of the API."""
+
+    def __init__(self, array: Array, service: ManagementService) -> None:
+        self._array = array
+        self._service = service
+        self._local = Listener("admin socket", self._serve, lambda: None)
+        self._socket_path: Path | None = None
+
+    async def listen_on_admin_socket(self, path: Path) -> None:
+        """Serve the local administrators at ``path``. A failure is only logged, because hosts do not depend on it."""
+        try:
+            await self._local.listen_on_socket(bind_private_socket(path))
+        except OSError as error:
+            log.warning("%s: cannot listen: %s; commands cannot use the admin socket", path, error.strerror or error)
+            return
+        self._socket_path = path
+
+    async def stop(self) -> None:
+        """Close all connections. Their commands belong to the management service."""
+        if self._socket_path is not None:
+            remove_socket(self._socket_path)
+        await self._local.stop()
+
+    async def _serve(self, client: Client) -> None:
+        http = HttpServerStream(client.reader, client.writer)
+        while http.is_reusable:
+            try:
+                await self._serve_request(client, http)
+            except HttpError as error:
+                failure = Failure(str(error), "correct the request", ErrorCode.INVALID_REQUEST)
+                await _respond(http, error.status, failure.encode())
+            except UserError as error:
+                await _respond_with_error(http, error)
+        await http.linger(_LINGER_SECONDS)
+
+    async def _serve_request(self, client: Client, http: HttpServerStream) -> None:
+        """Serve the next request. Raises HttpError or UserError if no response has begun."""
+        async with asyncio.timeout(TRANSFER_TIMEOUT_SECONDS):
+            head = await http.read_head()
+            caller = self._authenticate(client, head)
+            client.admit()
+            body = await http.read_body(MAX_REQUEST_BYTES)
+        self._check_session(head)
+        if head.path == OPENAPI_PATH:
+            _require_method(head, "GET")
+            await _respond(http, HTTPStatus.OK, encode_openapi())
+            return
+        if (command := COMMANDS_BY_PATH.get(head.path)) is None:
+            fix = f"use the pairvol of the array's version, or see {OPENAPI_PATH}"
+            raise UserError(f"the array has no command {head.path[:60]!r}", fix=fix, code=ErrorCode.NOT_FOUND)
+        _require_method(head, "POST")
+        with self._service.running(command, _parse_arguments(body), caller) as running:
+            if STREAM_TYPE in head.headers.get("accept", ""):
+                await _stream(client, http, running)
+            else:
+                await _respond_at_end(client, http, running)
+
+    def _authenticate(self, client: Client, head: RequestHead) -> Caller:
+        return Caller(find_peer_user(client.writer.get_extra_info("socket")), is_local=True)
+
+    def _check_session(self, head: RequestHead) -> None:
+        """Raise UserError if the request is meant for the array of an iSCSI session, and that is another one."""
+        ends = head.headers.get(SESSION_HEADER)
+        sessions = self._array.portal.logged_in
+        if ends is not None and not any(ends == f"{each.peer} {each.local_address}" for each in sessions):
+            raise UserError(
+                "that iSCSI connection does not lead to an array of this machine",
+                fix="run the command on the array's machine with -a STATE_DIR, or use a profile from pairvol token add",
+                code=ErrorCode.FORBIDDEN,
+            )
+
+
+class _WrongMethod(UserError):
+    """A request for a path that supports only the method ``allowed``."""
+
+    def __init__(self, head: RequestHead, allowed: str) -> None:
+        problem = f"{head.path} does not support the method {head.method[:20]}"
+        super().__init__(problem, fix=f"use {allowed}", code=ErrorCode.INVALID_REQUEST)
+        self.allowed = allowed
+
+
+def _require_method(head: RequestHead, allowed: str) -> None:
+    if head.method != allowed:
+        raise _WrongMethod(head, allowed)
+
+
+def _parse_arguments(body: bytes) -> JsonObject:
+    try:
+        return decode_json(JsonObject, body or b"{}")
+    except ValueError as error:
+        fix = "send the arguments as a JSON object"
+        raise UserError(f"invalid body: {error}", fix=fix, code=ErrorCode.INVALID_REQUEST) from None
+
+
+async def _stream(client: Client, http: HttpServerStream, running: RunningCommand) -> None:
+    await _send(http.begin_response(HTTPStatus.OK, {"Content-Type": STREAM_TYPE, **_COMMON_HEADERS}))
+    is_last = False
+    while not is_last:
+        lines = [StreamLine(progress=each) for each in await _wait_for_news(client, running)]
+        if is_last := running.has_ended:
+            error = None if running.error is None else Failure.of(running.error)
+            lines.append(StreamLine(result=running.result, error=error))
+        await _send(http.send_piece(b"".join(line.encode() + b"\n" for line in lines or [StreamLine()])))
+    await _send(http.end_response())
+
+
+async def _respond_at_end(client: Client, http: HttpServerStream, running: RunningCommand) -> None:
+    while not running.has_ended:
+        await _wait_for_news(client, running)
+    if running.error is not None:
+        raise running.error
+    await _respond(http, HTTPStatus.OK, encode_json(running.result))
+
+
+async def _wait_for_news(client: Client, running: RunningCommand) -> list[Progress]:
+    """Return the command's new progress after at most ``KEEPALIVE_SECONDS``. Raises EOFError if the client has left."""
+    progress = await running.take_progress(KEEPALIVE_SECONDS)
+    if not running.has_ended and (client.writer.is_closing() or client.reader.at_eof()):
+        raise EOFError
+    return progress
+
+
+async def _respond_with_error(http: HttpServerStream, error: UserError) -> None:
+    status = HTTPStatus(HTTP_STATUSES[error.code])
+    headers = {"WWW-Authenticate": "Bearer"} if error.code is ErrorCode.UNAUTHORIZED else {}
+    if isinstance(error, _WrongMethod):
+        status = HTTPStatus.METHOD_NOT_ALLOWED
+        headers = {"Allow": error.allowed}
+    await _respond(http, status, Failure.of(error).encode(), headers)
+
+
+async def _respond(
+    http: HttpServerStream, status: HTTPStatus, document: bytes, headers: Mapping[str, str] | None = None
+) -> None:
+    all_headers = {"Content-Type": JSON_TYPE, **_COMMON_HEADERS, **(headers or {})}
+    await _send(http.respond(status, document + b"\n", all_headers))
+
+
+async def _send(sending: Awaitable[None]) -> None:
+    async with asyncio.timeout(TRANSFER_TIMEOUT_SECONDS):
+        await sending

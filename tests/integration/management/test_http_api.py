@@ -1,0 +1,106 @@
+"""The HTTP API on the admin socket, as a client other than ``pairvol`` sees it."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
+from storage_model.protocol.management import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE
+from target.harness.arrays import Array
+from target.harness.waiting import wait_until
+from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
+from target.network.http import HttpClientStream
+from tests.support.management import local_cli, manage
+
+
+@pytest.fixture
+async def state(tmp_path: Path) -> AsyncIterator[Path]:
+    options = "--portal", "127.0.0.1:0", "--volume", "1MiB", "--state-dir", str(tmp_path / "state")
+    array = await Array(tmp_path, *options, name="array").start()
+    yield tmp_path / "state"
+    await array.stop()
+
+
+async def connect(state: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    with short_socket_path(state / ADMIN_SOCKET) as path:
+        return await asyncio.open_unix_connection(path)
+
+
+async def send(state: Path, request: str, body: bytes = b"", **headers: str) -> tuple[int, Any]:
+    """Return the status and the last line of the response."""
+    method, path = request.split()
+    reader, writer = await connect(state)
+    with closing(writer):
+        http = HttpClientStream(reader, writer)
+        status = await http.request(method, path, headers, body)
+        return status, json.loads((await http.read_body(1 << 20)).splitlines()[-1])
+
+
+async def test_errors_have_a_code_and_a_status(state: Path) -> None:
+    for request, body, expected in (
+        ("POST /v1/volume/shrink", b"", (404, "not_found")),
+        ("GET /v1/volume/list", b"", (405, "invalid_request")),
+        ("POST /v1/volume/list", b"[]", (400, "invalid_request")),
+        ("POST /v1/volume/list", b"[" * 10_000, (400, "invalid_request")),
+        ("POST /v1/volume/list", b'{"all": true}', (400, "invalid_request")),
+        ("POST /v1/volume/list", b" " * (MAX_REQUEST_BYTES + 1), (413, "invalid_request")),
+        ("POST /v1/snapshot/create", b'{"name": "nothing", "snapshot": "a"}', (404, "not_found")),
+        ("POST /v1/site/reconnect", b"", (424, "peer_unavailable")),
+    ):
+        status, failure = await send(state, request, body)
+        assert (status, failure["code"]) == expected and failure["problem"], request
+
+
+async def test_stream_ends_with_the_result_or_the_error(state: Path) -> None:
+    _, plain = await send(state, "POST /v1/job/list")
+    assert await send(state, "POST /v1/job/list", Accept=STREAM_TYPE) == (200, {"result": plain})
+    status, last = await send(state, "POST /v1/site/reconnect", Accept=STREAM_TYPE)
+    assert (status, last["error"]["code"]) == (200, "peer_unavailable")
+
+
+async def test_connection_carries_several_requests(state: Path) -> None:
+    reader, writer = await connect(state)
+    with closing(writer):
+        writer.write(2 * b"POST /v1/job/list HTTP/1.1\r\nHost: a\r\n\r\n" + b"nonsense\r\n\r\n")
+        writer.write_eof()
+        response = await reader.read()
+    assert response.count(b"HTTP/1.1 200") == 2
+
+
+async def test_command_continues_without_its_client(state: Path) -> None:
+    body = b'{"name": "db", "size": "1M"}'
+    _, writer = await connect(state)
+    writer.write(b"POST /v1/volume/add HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+    writer.close()
+
+    async def has_completed() -> bool:
+        events = (await manage(state, "events"))["events"]
+        return any(each["text"].startswith("volume add db") and "completed" in each["text"] for each in events)
+
+    await wait_until(has_completed)
+
+
+async def test_openapi_document_has_every_command(state: Path) -> None:
+    status, document = await send(state, f"GET {OPENAPI_PATH}")
+    assert status == 200 and document["paths"].keys() == COMMANDS_BY_PATH.keys()
+    assert len(COMMANDS_BY_PATH) == len(COMMANDS)
+    request = document["paths"]["/v1/volume/add"]["post"]["requestBody"]["content"]["application/json"]["schema"]
+    assert {"name", "size", "dry_run", "force"} <= request["properties"].keys()
+
+
+async def test_cli_prints_errors_as_json_and_has_a_status_for_unreachable(state: Path, tmp_path: Path) -> None:
+    (stopped := tmp_path / "stopped").mkdir()
+    for directory, line, expected in (
+        (state, "snapshot create nothing a", (2, "not_found")),
+        (state, "snapshot create", (2, "invalid_request")),
+        (stopped, "volume list", (3, "unreachable")),
+        (stopped, "health", (3, "unreachable")),
+    ):
+        completed = await local_cli(directory, *line.split(), "--json")
+        failure = json.loads(completed.output)
+        assert (completed.status, failure["code"]) == expected and failure["problem"] in completed.error
