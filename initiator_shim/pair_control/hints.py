@@ -35,7 +35,7 @@ _HINTS_BY_VERB = {
     ("verify", Refusal.IS_S_VOL): "; run this at {peer}",
     ("takeover", Refusal.STALE): "; use --incomplete to promote it anyway",
     ("takeover", Refusal.PEER_REACHABLE): "; omit --force",
-    ("takeover", Refusal.PEER_UNREACHABLE): "; if it is lost, run pairvol pair takeover {name} --force",
+    ("takeover", Refusal.PEER_UNREACHABLE): "; if it is lost, run pairvol pair takeover {group} --force",
 }
 _DEFAULT_HINTS = {
     Refusal.NOT_PAIRED: "; create the pair with pairvol cci paircreate {cci_name}",
@@ -52,7 +52,7 @@ _DEFAULT_HINTS = {
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
     Refusal.RECORD_LOST: "; only the surviving replica can be the source; see pairvol status at its site",
     Refusal.OFFLINE: "; see pairvol health for the cause and the commands that repair it",
-    Refusal.STALE: "; to use it anyway, run pairvol pair resync {name} --from SITE --incomplete --force",
+    Refusal.STALE: "; to use it anyway, run pairvol pair resync {group} --from SITE --incomplete --force",
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
     Refusal.IN_DOUBT: "; it is resolved when the link is back up, so check the link, then retry",
@@ -75,14 +75,13 @@ _NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusa
 _ISOLATION_ADVICE = "free space in that directory or repair its disk, and the array rejoins by itself"
 
 
-def resync_hint(status: PairStatus, name: str = "") -> str:
+def resync_hint(status: PairStatus) -> str:
     """Return the resync command to suggest for a suspended pair that needs an explicit resync source.
 
-    ``name`` is the pair or group in the command; the default is the pair of ``status``.
+    It names the whole group, whose other members would otherwise resync from their primary.
     """
-    name = name or status.selector
     commands = {
-        side: format_resync_command(name, status.argument_of(side), is_incomplete=is_incomplete)
+        side: format_resync_command(status.group_name, status.argument_of(side), is_incomplete=is_incomplete)
         for side, is_incomplete in advise_resync(status).items()
     }
     if len(commands) > 1:
@@ -109,10 +108,10 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
         peer = status.peer_site or status.peer_serial
-        return hint.format(peer=peer, peer_name=status.peer_name, name=name, cci_name=cci_name)
+        return hint.format(peer=peer, peer_name=status.peer_name, name=name, cci_name=cci_name, group=status.group_name)
     valid = f"; only {status.site_of(good)} is a valid source" if good else ""
     link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
-    return f"{valid}; run {resync_hint(status, name)}{link}"
+    return f"{valid}; run {resync_hint(status)}{link}"
 
 
 def general_hint(refusal: Refusal | None) -> str:
@@ -120,7 +119,7 @@ def general_hint(refusal: Refusal | None) -> str:
     return (
         ""
         if refusal is None
-        else _DEFAULT_HINTS.get(refusal, "").format(name="NAME", cci_name="NAME", peer_name="the peer")
+        else _DEFAULT_HINTS.get(refusal, "").format(name="NAME", group="NAME", cci_name="NAME", peer_name="the peer")
     )
 
 

@@ -128,9 +128,10 @@ def _report_predicted(
     report: Reporter, units: Sequence[PairUnit], status: PairStatus, refusal: Refusal, remark: str = ""
 ) -> int:
     """Report that the pair of ``status``, one of ``units``, would refuse a command. Return the exit status."""
-    # Advice for one member would resync only a part of the group.
-    has_one_source = refusal is Refusal.SUSPENDED_BY_ERROR and len({good_side(each.status) for each in units}) == 1
-    group, text = _common_group_name(units) if has_one_source else "", refusal.describe(status.sites) + remark
+    group = _common_group_name(units) if refusal is Refusal.SUSPENDED_BY_ERROR else ""
+    text = refusal.describe(status.sites) + remark
+    if group:  # a damaged member restricts the sources of the whole group
+        status = next((each.status for each in units if sides_needing_force(each.status)), status)
     return _report_refusal(report, group or status.pair_name, refusal, text, status, is_group=bool(group))
 
 
@@ -165,8 +166,8 @@ async def change_pairs(
         name, text = group or addressed.status.pair_name, _describe_refusal(refused, addressed.status, group)
         damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
         if len({good_side(status) for status in damaged}) > 1:
-            text += "; its pairs need different resync sources, so resync them one by one"
-            name, group = damaged[0].pair_name, ""
+            text += "; its pairs need different resync sources; see pairvol health"
+            return report.fail(name, refusal_exit_code(refused.refusal), text)
         status = damaged[0] if damaged else addressed.status
         return _report_refusal(report, name, refused.refusal, text, status, is_group=bool(group))
     return OK
@@ -480,5 +481,5 @@ def verify_outcome(status: PairStatus) -> tuple[int, str]:
     return (
         EX_VOLCUR,
         f"{name}: {compared} compared, {differing} in regions that differ{busy};"
-        f" to repair them with the data of SITE, run {format_repair_command(status.selector, 'SITE')}",
+        f" to repair them with the data of SITE, run {format_repair_command(status.group_name, 'SITE')}",
     )

@@ -47,7 +47,6 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found += _merge(check_hosts(views, local, peer))
     if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
         found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
-    found = _defer_to_split_brain(found)
     findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
     health = Health(
@@ -97,17 +96,6 @@ def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
         volumes = tuple(name for finding in group for name in finding.volumes)
         fixes = tuple(dict.fromkeys(fix for finding in group for fix in finding.fixes))
         yield replace(group[0], subject=list_names(volumes), since=find_start(group), volumes=volumes, fixes=fixes)
-
-
-def _defer_to_split_brain(findings: Sequence[Finding]) -> list[Finding]:
-    """Offer the commands that resolve a split brain only there, and not as the repair of a suspended group member."""
-    commands = {fix.command for each in findings if each.kind is Kind.SPLIT_BRAIN for fix in each.fixes}
-    return [
-        replace(each, fixes=tuple(fix for fix in each.fixes if fix.command not in commands))
-        if each.kind in (Kind.STALE, Kind.SUSPENDED)
-        else each
-        for each in findings
-    ]
 
 
 def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:

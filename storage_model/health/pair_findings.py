@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from storage_model.health.facts import CauseKind, DiskState, Service, VolumeVerb
+from storage_model.health.group_advice import awaits_choice, list_resync_choices
 from storage_model.health.report import Finding, Fix, Kind
 from storage_model.health.service_findings import list_stalled_sites, suggest_replacement
 from storage_model.health.snapshot_findings import check_resync_image
@@ -16,7 +17,6 @@ from storage_model.protocol.pair_json import (
     INCONSISTENT_SIDES,
     advise_resync,
     format_repair_command,
-    format_resync_command,
     sides_needing_force,
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -105,48 +105,27 @@ def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.NOT_CREATED, text)
 
 
-def _command_name(status: PairStatus) -> str:
-    """Return the name by which to address the pair. The stretched pairs of a group fail over together."""
-    return (status.is_stretched and status.group_name) or status.selector
-
-
 def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> tuple[Fix, ...]:
-    """Return a resync command for each reasonable source, or only for the site ``source``."""
-    status = view.status
-    assert status is not None
+    """Return the resync of the volume's group from each reasonable source, or only from the site ``source``."""
+    assert view.status is not None
     if view.have_both_taken_over:
         return ()
     condition = condition or ("" if view.has(StatusFlag.LINK_UP) else f"Once {view.peer} is connected")
-    return tuple(
-        Fix(
-            f"{condition}{', to' if condition else 'To'} keep the data of {status.site_of(side)}",
-            _format_resync(view, status, side),
-        )
-        for side in advise_resync(status)
-        if source in ("", status.site_of(side))
-    )
-
-
-def _format_resync(view: VolumeView, status: PairStatus, side: str) -> str:
-    """Return the command that resyncs the pair from ``side``, together with its group if that is possible.
-
-    The other pairs of the group would otherwise resync from their primary, and so mix the data of both sites.
-    """
-    members = [each for each in view.group if each.role is not PairRole.SMPL]
-    is_whole_group = len(members) > 1 and all(
-        each.role is status.role and each.replication_state is not PairState.PSUS and side in advise_resync(each)
-        for each in members
-    )
-    name = status.group_name if is_whole_group else _command_name(status)
-    is_incomplete = any(advise_resync(each)[side] for each in (members if is_whole_group else [status]))
-    return format_resync_command(name, status.argument_of(side), is_incomplete=is_incomplete)
+    start = f"{condition}, to" if condition else "To"
+    fixes = []
+    for choice in list_resync_choices(view.status, view.group):
+        if source in ("", choice.site):
+            warning = "" if choice.tear is None else f", although {choice.tear.text}"
+            fixes.append(Fix(f"{start} keep the data of {choice.site}{warning}", choice.command))
+    return tuple(fixes)
 
 
 def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     """Yield a finding for a split brain. A disconnected array cannot tell whether its peer was promoted too."""
     if not view.is_split_brain:
         return
-    fixes, name = suggest_resync(view), status.cci_selector
+    fixes = suggest_resync(view)
+    name = status.group_name
     if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
         cause = "If both sites have taken over"
         if view.have_both_taken_over:
@@ -202,15 +181,19 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     """Yield the most specific finding for a suspended pair whose replicas are undamaged."""
     since, is_connected = status.suspended_at or None, view.has(StatusFlag.LINK_UP)
     outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the replicas reconnect"
+    is_waiting = any(map(awaits_choice, view.group))  # the finding of that member has the commands
+    if is_waiting and is_connected:
+        outlook = f"it resyncs with the rest of group {status.group_name}"
     inconsistent = [status.site_of(side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
-    can_resync = is_connected and not list_stalled_sites(view)
+    fixes: tuple[Fix, ...]
+    can_resync = is_connected and not (is_waiting or list_stalled_sites(view))
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         if not view.is_armed:
             loss = f" and discard all writes at {status.site_of('s')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
-            command = f"pairvol pair resync {_command_name(status)}{loss and ' --force'}"
-            fix = Fix(f"To resume{loss}", command)
-            yield view.report(Kind.SPLIT, "split: writes are not replicated", "", fix)
+            command = f"pairvol pair resync {_name_split(view, status)}{loss and ' --force'}"
+            fixes = () if is_waiting else (Fix(f"To resume{loss}", command),)
+            yield view.report(Kind.SPLIT, "split: writes are not replicated", "", *fixes)
     elif inconsistent:
         text = f"inconsistent: the copy to {inconsistent[0]} was interrupted"
         yield view.report(Kind.INCONSISTENT, text, "", *suggest_resync(view), site=inconsistent[0])
@@ -219,13 +202,22 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
         text = f"stale: the replica at {stale} lacks writes that {current} has acknowledged"
         if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
             text = f"superseded: {current} took over without the replica at {stale}"
-            outlook = outlook and f"{outlook}, unless it has writes that {current} lacks"
+            if outlook and not is_connected:
+                outlook += f", unless it has writes that {current} lacks"
         fixes = suggest_resync(view, _IF_SUSPENDED, current) if can_resync else ()
         yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
         source = "" if view.has(StatusFlag.S_VOL_WRITABLE) else status.site_of("p")
         fixes = suggest_resync(view, _IF_SUSPENDED, source) if can_resync else ()
         yield view.report(Kind.SUSPENDED, "replication is suspended", outlook, *fixes, since=since)
+
+
+def _name_split(view: VolumeView, status: PairStatus) -> str:
+    """Return the name by which to resync a split pair. A group that was split as a whole resumes as a whole."""
+    split = status.role, PairState.PSUS, status.flags & StatusFlag.S_VOL_WRITABLE
+    others = [each for each in view.group if each.pair_name != status.pair_name and not each.is_armed_mirror]
+    is_whole = all((each.role, each.state, each.flags & StatusFlag.S_VOL_WRITABLE) == split for each in others)
+    return status.group_name if status.is_stretched or (others and is_whole) else status.selector
 
 
 def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
@@ -241,7 +233,7 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
 
 def _suggest_repair(status: PairStatus) -> Iterator[Fix]:
     for side in advise_resync(status):
-        command = format_repair_command(_command_name(status), status.argument_of(side))
+        command = format_repair_command(status.group_name, status.argument_of(side))
         yield Fix(f"To keep the data of {status.site_of(side)}", command)
 
 

@@ -4,12 +4,13 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from storage_model.health.facts import CauseKind, DiskState, Service, VolumeFacts
+from storage_model.health.group_advice import find_resync_tear
 from storage_model.health.report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level
 from storage_model.health.volume_view import VolumeView
 from storage_model.nexus import shorten_name
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import sides_needing_force
-from storage_model.protocol.pair_status import HostService, ImageState, StatusFlag
+from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
 
 _REFUSALS = {
     Service.READ_ONLY: "hosts can only read",
@@ -75,17 +76,16 @@ def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) ->
         yield Fix(f"If it cannot finish, to abort it{connected}, at {site}", f"{command} --abort --force")
 
 
-def _is_known_bad(view: VolumeView) -> bool:
-    assert view.status is not None
-    has_image = view.status.image is not None and view.status.image.state is not ImageState.KEPT
-    return has_image or view.has(_STALE_FLAGS) or view.status.own_side in sides_needing_force(view.status)
+def _is_known_bad(status: PairStatus) -> bool:
+    has_image = status.image is not None and status.image.state is not ImageState.KEPT
+    return has_image or bool(status.flags & _STALE_FLAGS) or status.own_side in sides_needing_force(status)
 
 
 def _add_risk(view: VolumeView, cause: str) -> str:
     """Return ``cause`` with a warning of lost writes after a forced takeover, if the array cannot rule them out."""
     if view.status is None or view.status.role is PairRole.SMPL or view.has(StatusFlag.LINK_UP):
         return cause
-    if _is_known_bad(view) or view.volume.service is Service.READ_ONLY:
+    if _is_known_bad(view.status) or view.volume.service is Service.READ_ONLY:
         return cause
     risk = f"this replica may be stale, if {view.peer} has continued alone"
     return f"{cause}; {risk}" if cause else risk
@@ -125,12 +125,13 @@ def _find_takeover(view: VolumeView) -> Fix | None:
         return None  # a takeover is not needed, or would be wrong
     command = f"pairvol pair takeover {status.group_name or status.pair_name} --force"
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
-    image = None if status.image is None else status.image.state
-    if image is ImageState.RESTORABLE:
-        return Fix(f"{condition}, and you accept the older data of the resync image", command)
-    if image in (ImageState.RESTORING, ImageState.RESTORE_FAILED):
+    members = [each for each in view.group if each.role is not PairRole.SMPL]
+    images = {each.pair_name: each.image.state for each in members if each.image is not None}
+    if {ImageState.RESTORING, ImageState.RESTORE_FAILED}.intersection(images.values()):
         return None  # the takeover has happened
-    if _is_known_bad(view) or (view.quorum_disk is not None and _is_known_bad(view.quorum_disk)):
+    if ImageState.RESTORABLE in images.values():  # --incomplete would discard the images of the whole group
+        return Fix(f"{condition}, and you accept the older data of the resync image", command)
+    if any(map(_is_known_bad, members)):
         return Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete")
     return Fix(condition, command)
 
@@ -145,6 +146,8 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
         is_other_stale = view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED)
     losses = ["the snapshots there"] if volume is not None and volume.has_snapshots else []
     losses += [f"the writes that {other} lacks"] if is_other_stale else []
+    if view.status is not None and find_resync_tear([view.status], view.group, other) and not view.status.is_stretched:
+        losses.append(f"the consistency of group {view.status.group_name}")
     condition = f"If the disk at {site} is lost"
     if losses:
         condition, command = f"{condition}, and with it {' and '.join(losses)}", f"{command} --force"

@@ -256,11 +256,13 @@ class HealthMonitor:
         """Return the health of both sites or, for an initiator that sees only ``luns``, of those volumes."""
         peer = self._decode_peer_facts()
         local = self._gather(peer)
+        statuses = {status.pair_name: status for status in self._list_statuses()}
         if luns is not None:
             local = local.restrict_to([volume for volume in local.volumes if volume.lun in luns])
             pairs = {volume.pair for volume in local.volumes if volume.pair}
             peer = peer and peer.restrict_to([volume for volume in peer.volumes if volume.pair in pairs])
-        return evaluate_health(local, peer, {status.pair_name: status for status in self._list_statuses()}, time.time())
+            statuses = {name: status for name, status in statuses.items() if name in pairs}
+        return evaluate_health(local, peer, statuses, time.time())
 
     def _list_statuses(self) -> Iterator[PairStatus]:
         yield from (

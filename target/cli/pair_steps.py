@@ -23,6 +23,7 @@ from initiator_shim.pair_control.pair_plans import plan_change, plan_new_owner, 
 from initiator_shim.pair_control.progress import CopyProgress
 from initiator_shim.pair_control.takeover import TakeoverResult, find_claim, plan_takeover
 from storage_model.errors import UserError
+from storage_model.health.group_advice import find_takeover_tear
 from storage_model.health.report import list_names
 from storage_model.management.pair import PairUsage
 from storage_model.management.plan import Plan
@@ -159,6 +160,10 @@ async def plan_takeovers(
         plan += plan_promotion(method, status, usage, is_incomplete=args.incomplete)
         if claim := find_claim(status, owner):
             plan += plan_new_owner(status, claim)
+    if is_forced and (taken := [unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags]):
+        group = await add_group_members(session, units, args, {taken[0].group_name})
+        if tear := find_takeover_tear(taken, [unit.status for unit in group]):
+            plan += Plan(losses=(tear,))
     return plan
 
 

@@ -27,7 +27,9 @@ _UNREACHABLE = 242
 _TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
 _PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
 _ADVISED_OPTION = re.compile(r"\b(?:use|take over with|pair takeover \S+) (--force|--incomplete)\b")
-_ADVISED_RESYNC = re.compile(r"^(?!If it stays suspended).*pairvol pair resync \S+ (--from .* --force)$", re.MULTILINE)
+_ADVISED_RESYNC = re.compile(
+    r"^(?!If it stays suspended).*pairvol pair resync \S+ (--from [^&\n]* --force)$", re.MULTILINE
+)
 
 
 @dataclass(frozen=True)

@@ -29,6 +29,7 @@ from initiator_shim.pair_control.operations import (
 from initiator_shim.pair_control.progress import is_copying_or_verifying
 from initiator_shim.pair_control.takeover import TakeoverImpossible, TakeoverResult
 from storage_model.errors import UserError
+from storage_model.health.group_advice import find_resync_tear
 from storage_model.health.report import Kind
 from storage_model.management.pair import PAIR_PEER_RATE, RateRequest
 from storage_model.management.plan import Loss, LossKind, Plan
@@ -235,7 +236,7 @@ def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bo
     if source is None and (is_primary or any(status.state is not PairState.PSUS for status in changed)):
         return command
     if any(status.role is not first.role for status in others):
-        raise UserError(f"group {first.group_name} has primaries at both sites", fix="resync its volumes one by one")
+        raise UserError(f"group {first.group_name} has primaries at both sites", fix="pairvol health has the commands")
     side = PairOption.GOOD_P_VOL if source is None or is_here is is_primary else PairOption.GOOD_S_VOL
     inconsistent = {name for status in changed for flag, name in INCONSISTENT_SIDES.items() if flag in status.flags}
     if others and not is_incomplete and inconsistent == {"p" if side is PairOption.GOOD_P_VOL else "s"}:
@@ -252,6 +253,13 @@ async def _resync(session: IscsiSession, units: list[PairUnit], args: argparse.N
     command, plan = build_resync(units, args.source, is_incomplete=args.incomplete), Plan()
     if args.incomplete:
         plan = Plan(losses=(Loss(LossKind.DATA, f"{args.name} may lack writes, or be inconsistent, at both sites"),))
+    if args.source is not None:
+        first = units[0].status
+        source = first.sites.of(first.serial) if _is_this_site(first, "--from", args.source) else first.peer_name
+        group = await add_group_members(session, units, args, {first.group_name})
+        resynced = [unit.status for unit in select_changed(units, command)]
+        if tear := find_resync_tear(resynced, [unit.status for unit in group], source):
+            plan += Plan(losses=(tear,))
     if args.source is not None or not all(is_in_target_state(command, unit.status) for unit in units):
         if exit_status := await _change(session, units, args, report, command, plan):
             return exit_status
@@ -290,7 +298,7 @@ async def _promote(
     is_at_peer = args.to is not None and not _is_this_site(first, "--to", args.to)
     lost = next((unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags), None)
     if needs_peer and lost is not None:
-        fix = "see pairvol health" if is_at_peer else f"if it is lost, run pairvol pair takeover {args.name}"
+        fix = "see pairvol health" if is_at_peer else f"if it is lost, run pairvol pair takeover {lost.group_name}"
         raise UserError(f"swap {args.name}: {lost.peer_name} is not connected", fix=fix)
     check_incomplete(units, args)
     owner = await choose_owner(session, units, args, report)

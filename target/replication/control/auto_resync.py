@@ -1,7 +1,8 @@
 """Automatic resync after a fault, in the cases that need no operator to choose the resync source. [C]
 
 If only one replica can have data that the other lacks (¶31), the dirty regions are copied when the arrays reconnect. An
-operator is needed if both replicas were written, if one was rolled back, or if a disk has lost writes.
+operator is needed if both replicas were written, if one was rolled back, or if a disk has lost writes. The other
+members of its group then wait too, because a resync would destroy their part of the data that the operator may choose.
 
 Stretched pairs also retry with exponential backoff, even if the destination's disk has failed. No event signals that a
 disk has been repaired or has free space again, and until the resync succeeds the pair cannot survive a site loss.
@@ -234,7 +235,11 @@ class AutoResync:
             if replica.is_member or (replica.is_joining and replica.is_leader)
         )
         eligible = [name for name in suspended if _can_auto_resync(self._pairs[name], to_bad_disk)]
-        due = ([] if len(eligible) < len(suspended) else eligible[:1]) if as_group else eligible
+        if as_group:
+            due = [] if len(eligible) < len(suspended) else eligible[:1]
+        else:  # the operator may choose the other site as the source of the whole group
+            is_undecided = any(_awaits_choice(pair, to_bad_disk) for pair in self._pairs.values())
+            due = [] if is_undecided else eligible
         refused = [each for name in due if name in self._pairs and (each := await self._resync(name, group=as_group))]
         if not refused:
             return False
@@ -285,6 +290,16 @@ def _needs_resync(replica: Replica) -> bool:
     """Return True if the pair is in PSUE or awaits a rebuild, this array is its leader, and the peer is connected."""
     is_due = replica.state is PairState.PSUE or replica.record.committed.should_rebuild
     return is_due and replica.is_leader and replica.is_connected
+
+
+def _awaits_choice(pair: Pair, to_bad_disk: bool) -> bool:
+    """Return True if the pair is a suspended member of its group, and may need an operator to choose its source."""
+    replica = pair.replica
+    if not replica.is_member or replica.state is not PairState.PSUE:
+        return False
+    if _needs_resync(replica):
+        return not _can_auto_resync(pair, to_bad_disk)
+    return replica.is_split_brain or replica.has_superseded_writes
 
 
 def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:

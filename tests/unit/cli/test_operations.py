@@ -105,13 +105,13 @@ async def test_already_deleted_pair_is_ignored() -> None:
 
 
 @pytest.mark.parametrize(
-    ("other_flag", "command"),
+    ("other_flag", "advice"),
     [
-        (StatusFlag.NONE, "pairvol pair resync shop --from 30096 --force"),
-        (StatusFlag.PEER_DISK_FAILED, "pairvol pair resync data1 --from 30096 --force"),
+        (StatusFlag.NONE, "only array 30096 is a valid source; run pairvol pair resync shop --from 30096 --force"),
+        (StatusFlag.PEER_DISK_FAILED, "its pairs need different resync sources; see pairvol health"),
     ],
 )
-async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag: StatusFlag, command: str) -> None:
+async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag: StatusFlag, advice: str) -> None:
     suspended = replace(P_VOL, state=PairState.PSUE, group_name="shop")
     units = [
         PairUnit(lun, replace(suspended, pair_name=f"data{lun}", flags=suspended.flags | flag))
@@ -120,7 +120,7 @@ async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag
     lines: list[str] = []
     resync = PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)
     await change_pairs(FakeArray({0: Refusal.STALE}), units, resync, 5.0, Reporter("resync", lines.append, is_cci=True))
-    assert lines[0].endswith(f"only array 30096 is a valid source; run {command}")
+    assert lines[0].endswith(advice)
 
 
 @pytest.mark.parametrize(("refusals", "exit_status"), [({}, 2), ({1: Refusal.STALE}, 225)])

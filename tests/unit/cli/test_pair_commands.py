@@ -425,10 +425,10 @@ def test_only_successful_takeovers_print_an_outcome() -> None:
 
 
 RESYNC = (
-    "pairvol pair resync quorum0 --from 30095 --force (keep the data of array 30095) or"
-    " pairvol pair resync quorum0 --from 30096 --force (keep the data of array 30096)"
+    "pairvol pair resync qgrp --from 30095 --force (keep the data of array 30095) or"
+    " pairvol pair resync qgrp --from 30096 --force (keep the data of array 30096)"
 )
-ONLY_S_VOL = "; only array 30096 is a valid source; run pairvol pair resync quorum0 --from 30096 --force"
+ONLY_S_VOL = "; only array 30096 is a valid source; run pairvol pair resync qgrp --from 30096 --force"
 EITHER = ["pairvol pair resync quorum0 --from 30095 --force", "pairvol pair resync quorum0 --from 30096 --force"]
 EITHER_INCOMPLETE = [command.replace("--force", "--incomplete --force") for command in EITHER]
 
@@ -478,15 +478,16 @@ def test_hint_names_a_valid_source_after_a_disk_failure() -> None:
     lost = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.DISK_FAILED)
     assert refusal_hint("resync", Refusal.STALE, lost) == ONLY_S_VOL
     incomplete = replace(lost, flags=lost.flags | StatusFlag.S_VOL_INCONSISTENT)
+    command = "pairvol pair resync qgrp --from 30095 --incomplete --force"
     for refusal in (Refusal.STALE, Refusal.INCONSISTENT):
-        assert refusal_hint("resync", refusal, incomplete).startswith(f"; run {EITHER_INCOMPLETE[0]}")
+        assert refusal_hint("resync", refusal, incomplete).startswith(f"; run {command}")
 
 
 def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
     partitioned = replace(
         DISCONNECTED, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
     )
-    recreate = "pairvol cci pairsplit -S quorum0 --force && pairvol cci paircreate quorum0 --overwrite"
+    recreate = "pairvol cci pairsplit -S qgrp --force && pairvol cci paircreate qgrp --overwrite"
     assert suggested_commands(partitioned)[:3] == [*EITHER, recreate]
     assert "Once array 30096 is connected, to keep the data of array 30095" in health_text(partitioned)
     superseded = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)

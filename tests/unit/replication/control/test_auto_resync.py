@@ -264,3 +264,21 @@ async def test_release_in_psue_arms_pair_after_resync(reconnected: bool) -> None
         await pair.connect()
         await pair.until(PairState.PSUS)
         assert a.owner is None
+
+
+async def test_no_member_is_resynced_while_another_awaits_the_choice_of_its_source() -> None:
+    async with Group() as group:
+        for site in (group.a, group.b):
+            site.enable_auto_resync(no_delay)
+        await group.mirror()
+        await group.a.members["index"].do(PairVerb.SPLIT)  # so the group cannot resync in one commit
+        await group.disconnect()
+        assert await group.a.members["log"].write(3, "only at A")
+        for name in ("data", "log"):
+            await group.b.members[name].do(PairVerb.TAKEOVER)
+            assert await group.b.members[name].write(3, "only at B")
+        await group.connect()
+        await group.quiet()
+        assert StatusFlag.SPLIT_BRAIN in group.b.members["log"].control.status().flags
+        assert group.b.members["data"].replica.state is PairState.PSUE
+        assert group.a.members["data"].stored(3) != "only at B"

@@ -121,7 +121,8 @@ def test_target_of_a_copy_reports_the_progress_and_that_it_depends_on_the_peer()
 def test_pairs_with_the_same_problem_share_one_finding_and_can_be_selected() -> None:
     many = tuple(VolumeFacts(f"v{lun}", lun, GIB, f"p{lun}") for lun in range(256))
     split = replace(MIRRORED, state=PairState.PSUS, is_stretched=False, protection=Protection.NONE)
-    health = evaluate(replace(PARIS, volumes=many), None, split)
+    pairs = {each.pair: replace(split, pair_name=each.pair, group_name=each.pair) for each in many}
+    health = evaluate_health(replace(PARIS, volumes=many), None, pairs, 0.0)
     assert health.findings[0].subject == "v0, v1, v2 and 253 more" and len(commands(health)) == 256
     assert len(format_health(health)) == 6
     selected = select_volumes(health, ["v7"])
@@ -334,5 +335,5 @@ def test_takeovers_at_both_sites_are_a_split_brain_without_a_resync_command(seen
     fenced = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.PEER_SUPERSEDED | StatusFlag.ROLLED_BACK | seen)
     health = evaluate(paris, with_volume(BERLIN, replace(DB, has_taken_over=True)), fenced)
     assert Kind.SPLIT_BRAIN in kinds(health) and Kind.ONLY_REPLICA not in kinds(health)
-    assert commands(health) == ["pairvol cci pairsplit -S db --force && pairvol cci paircreate db --overwrite"]
+    assert commands(health) == ["pairvol cci pairsplit -S shop --force && pairvol cci paircreate shop --overwrite"]
     assert "has an earlier state" not in "".join(format_health(health))
