@@ -1,6 +1,8 @@
 """The client's end of a connection to a ``target.network.listener``. [IO]"""
 
 import asyncio
+import socket
+from contextlib import closing
 from typing import NamedTuple
 
 from storage_model.errors import PairvolError
@@ -31,12 +33,12 @@ async def dial(
 
     Raises WrongServer, or OSError, which includes timeouts and TLS errors.
     """
+    connected = await _connect(address, preamble)
     async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-        reader, writer = await asyncio.open_connection(*address, limit=buffer_bytes)
-    transport = writer.transport
+        reader, writer = await asyncio.open_connection(
+            sock=connected, ssl=create_context(is_server=False), server_hostname="", limit=buffer_bytes
+        )
     try:
-        writer.write(preamble)
-        await writer.start_tls(create_context(is_server=False), ssl_handshake_timeout=CONNECT_TIMEOUT_SECONDS)
         session = writer.get_extra_info("ssl_object")
         if session is None:
             raise ConnectionResetError
@@ -44,9 +46,23 @@ async def dial(
         if fingerprint not in (None, certificate_fingerprint(certificate)):
             raise WrongServer(f"the server at {address} has another certificate")
     except BaseException:
-        transport.abort()
+        writer.transport.abort()
         raise
     return Dialed(reader, writer, certificate)
+
+
+async def _connect(address: Address, preamble: bytes) -> socket.socket:
+    """Return a connected socket on which ``preamble`` has been sent.
+
+    TLS gets a transport of its own, because StreamWriter.start_tls fails with AttributeError if the server disconnects
+    at the end of the handshake.
+    """
+    async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+        transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *address)
+    with closing(transport):
+        transport.write(preamble)  # the empty send buffer takes it at once
+        connected: socket.socket = transport.get_extra_info("socket").dup()
+    return connected
 
 
 def describe_network_error(error: Exception) -> str:

@@ -20,6 +20,10 @@ class HttpError(ValueError):
         self.status = status
 
 
+def _too_large(part: str, limit_bytes: int, status: HTTPStatus) -> HttpError:
+    return HttpError(f"the {part} is too large: the limit is {limit_bytes} bytes", status)
+
+
 class RequestHead(NamedTuple):
     """A request without its body. The names of the ``headers`` are in lower case."""
 
@@ -47,7 +51,7 @@ class _HttpStream:
         while piece := await self.read_piece():
             body += piece
             if len(body) > limit_bytes:
-                raise HttpError(f"the body exceeds {limit_bytes} bytes", HTTPStatus(413))
+                raise _too_large("body", limit_bytes, HTTPStatus(413))
         return bytes(body)
 
     async def _receive(self) -> h11.Event:
@@ -55,10 +59,11 @@ class _HttpStream:
             try:
                 event = self._protocol.next_event()
             except h11.RemoteProtocolError as error:
-                if self._reader.at_eof():
+                _, is_closed = self._protocol.trailing_data
+                if is_closed:
                     raise EOFError from None
                 if error.error_status_hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
-                    raise HttpError(f"the header exceeds {MAX_HEADER_BYTES} bytes", HTTPStatus(431)) from None
+                    raise _too_large("header", MAX_HEADER_BYTES, HTTPStatus(431)) from None
                 raise HttpError("not a valid HTTP/1 message") from None  # h11's message could quote a secret
             if isinstance(event, h11.ConnectionClosed):
                 raise EOFError
@@ -77,6 +82,7 @@ class HttpServerStream(_HttpStream):
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         super().__init__(reader, writer, h11.Connection(h11.SERVER, MAX_HEADER_BYTES))
         self._has_body = True  # False in the response to HEAD
+        self._announced_bytes = 0
 
     @property
     def is_reusable(self) -> bool:
@@ -92,9 +98,12 @@ class HttpServerStream(_HttpStream):
         assert isinstance(request, h11.Request)
         self._has_body = request.method != b"HEAD"
         headers = {name.decode(): value.decode("latin-1") for name, value in request.headers}
+        self._announced_bytes = int(headers.get("content-length", 0))
         return RequestHead(request.method.decode(), request.target.decode("latin-1"), headers)
 
     async def read_body(self, limit_bytes: int) -> bytes:
+        if self._announced_bytes > limit_bytes:
+            raise _too_large("body", limit_bytes, HTTPStatus(413))
         if self._protocol.they_are_waiting_for_100_continue:
             await self._send(h11.InformationalResponse(status_code=HTTPStatus.CONTINUE, headers=[]))
         return await super().read_body(limit_bytes)
@@ -109,7 +118,8 @@ class HttpServerStream(_HttpStream):
         await self._send(self._make_head(status, headers))
 
     async def send_piece(self, data: bytes) -> None:
-        await self._send(h11.Data(data))
+        if data and self._has_body:  # an empty chunk would end the response
+            await self._send(h11.Data(data))
 
     async def end_response(self) -> None:
         await self._send(h11.EndOfMessage())
@@ -123,7 +133,7 @@ class HttpServerStream(_HttpStream):
 
     def _make_head(self, status: HTTPStatus, headers: Mapping[str, str]) -> h11.Response:
         closing = {} if self._protocol.their_state is h11.DONE else {"Connection": "close"}
-        return h11.Response(status_code=status, reason=status.phrase, headers=[*headers.items(), *closing.items()])
+        return h11.Response(status_code=status, reason=status.phrase, headers=list({**headers, **closing}.items()))
 
 
 class HttpClientStream(_HttpStream):

@@ -10,6 +10,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from storage_model.options.address import Address
@@ -34,8 +35,8 @@ class Client:
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     host: str
-    admit: Callable[[], None]
-    """Ends the deadline and the limits of an unauthenticated client. It may be called repeatedly."""
+    admit: Callable[[], bool]
+    """Ends the deadline and the limits of an unauthenticated client. Returns False if it has been called before."""
 
 
 class _Connection:
@@ -45,23 +46,23 @@ class _Connection:
         self.socket = accepted
         self.host = host
         self.transport: asyncio.Transport | None = None
-        self.is_authenticated = False
 
     def abort(self) -> None:
         if self.transport is not None:
             self.transport.abort()
-        try:
-            self.socket.shutdown(socket.SHUT_RDWR)  # interrupts a handshake, which has no transport yet
-        except OSError:  # already disconnected
             return
+        with suppress(OSError):  # already disconnected
+            self.socket.shutdown(socket.SHUT_RDWR)  # interrupts a handshake, which has no transport yet
 
 
 class Listener:
     """The connections of the service ``name``, for each of which ``serve`` runs until it returns.
 
-    ``serve`` may raise OSError, EOFError or ValueError to close the connection. ``get_context`` returns the TLS context
-    for a new connection, or None for plain text. A client first sends ``preamble``, if the port is shared with another
-    protocol. ``buffer_bytes`` is the limit of each StreamReader.
+    ``serve`` may raise OSError, EOFError or ValueError to close the connection. Closing discards unsent data, so after
+    its last reply ``serve`` must wait for the client to disconnect.
+
+    ``get_context`` returns the TLS context for a new connection, or None for plain text. A client first sends
+    ``preamble``, if the port is shared with another protocol. ``buffer_bytes`` is the limit of each StreamReader.
     """
 
     def __init__(
@@ -88,20 +89,26 @@ class Listener:
     async def listen(self, address: Address) -> Address:
         """Listen at ``address`` instead of the previous one, and return it with its bound port. Raises OSError."""
         self.stop_listening()
-        self._server = await listen(lambda: _Detach(self.accept), *address)
+        self._server = await listen(lambda: _Detach(self._accept_if_listening), *address)
         return Address(address.host, self._server.sockets[0].getsockname()[1])
 
     async def listen_on_socket(self, bound: socket.socket) -> None:
         """Listen on a bound Unix socket."""
         self.stop_listening()
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(lambda: _Detach(self.accept), sock=bound, backlog=1024)
+        self._server = await loop.create_server(lambda: _Detach(self._accept_if_listening), sock=bound, backlog=1024)
 
     def stop_listening(self) -> None:
         """Close the listening socket. Established connections continue."""
         if self._server is not None:
             self._server.close()
         self._server = None
+
+    def _accept_if_listening(self, accepted: socket.socket) -> None:
+        if self._server is None:  # asyncio reports a connection some iterations after it has accepted it
+            accepted.close()
+        else:
+            self.accept(accepted)
 
     def accept(self, accepted: socket.socket) -> None:
         """Serve a connected socket from which nothing has been read, and close it."""
@@ -113,6 +120,7 @@ class Listener:
         if len(self._tasks) >= _MAX_TASKS:
             accepted.close()
             return
+        accepted.setblocking(False)
         connection = _Connection(accepted, host)
         self._connections.add(connection)
         _add_to_pool(self._unauthenticated if host else self._authenticated, connection)
@@ -134,12 +142,14 @@ class Listener:
     async def _run(self, connection: _Connection) -> None:
         deadline = asyncio.get_running_loop().call_later(AUTHENTICATION_SECONDS, connection.abort)
 
-        def admit() -> None:
+        def admit() -> bool:
+            if deadline.cancelled():
+                return False
             deadline.cancel()
-            if connection.host and not connection.is_authenticated:
-                connection.is_authenticated = True
+            if connection.host:
                 self._unauthenticated.discard(connection.host, connection)
                 _add_to_pool(self._authenticated, connection)
+            return True
 
         try:
             reader, writer = await self._open_streams(connection)
@@ -152,6 +162,7 @@ class Listener:
             log.debug("%s: connection from %s ended: %s", self._name, connection.host, describe_network_error(error))
         finally:
             deadline.cancel()
+            connection.abort()  # before the writer's finalizer would warn
 
     async def _open_streams(self, connection: _Connection) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         loop = asyncio.get_running_loop()
@@ -166,10 +177,10 @@ class Listener:
         context = self._get_context()
         transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection.socket.dup(), ssl=context)
         connection.transport = transport
+        connection.socket.close()  # the transport has its own descriptor
         return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
     def _release(self, connection: _Connection) -> None:
-        connection.abort()
         connection.socket.close()
         self._connections.remove(connection)
         self._unauthenticated.discard(connection.host, connection)
