@@ -12,7 +12,6 @@ import asyncio
 import errno
 import logging
 import socket
-import ssl
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -90,16 +89,6 @@ class _PooledProtocol(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._protocol.resume_writing()
-
-
-async def accept_tls(writer: asyncio.StreamWriter, context: ssl.SSLContext, timeout_seconds: float) -> None:
-    """Do the server's TLS handshake. Raises OSError, also if the connection is evicted meanwhile."""
-    transport = writer.transport
-    try:
-        await writer.start_tls(context, ssl_handshake_timeout=timeout_seconds)
-    except AttributeError:  # asyncio has left the writer without a transport, on which its finalizer would fail
-        vars(writer)["_transport"] = transport
-        raise ConnectionAbortedError from None
 
 
 def get_remote_host(transport: asyncio.BaseTransport) -> str:

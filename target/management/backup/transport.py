@@ -25,21 +25,18 @@ from storage_model.errors import UserError, fix_for_listening
 from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.management.events import make_printable
 from storage_model.options.address import Address
-from storage_model.options.token import VaultToken, certificate_fingerprint
+from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
-from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, accept_tls, get_remote_host, listen
 from storage_model.protocol.management import Failure
 from storage_model.volume import VolumeError
 from target.backup.vault import Vault
-from target.management.setup.exchange import client_context, describe_network_error
-from target.runtime.background_tasks import RunningTasks
+from target.network.dialer import CONNECT_TIMEOUT_SECONDS, WrongServer, describe_network_error, dial
+from target.network.listener import Client, Listener
 
 log = logging.getLogger("pairvol.backup")
 
 PROTOCOL_VERSION = 1
-CONNECT_TIMEOUT_SECONDS = 5.0
 LIST_TIMEOUT_SECONDS = 15.0
 REQUEST_TIMEOUT_SECONDS = 300.0
 """The limit for a request, without its wait for earlier ones on the same connection."""
@@ -50,7 +47,6 @@ RETRY_DELAYS_SECONDS = (0.1, 1.0, 2.0, 4.0, 8.0)
 """The pauses between the attempts of a data request, which let a transfer outlast a short loss of the link."""
 CONNECTIONS_PER_POOL = 4
 """With one, a TCP window would limit a long link, and the vault's disk would get only one request at a time."""
-MAX_CLIENTS = 256
 _MAX_HELLO_BYTES = 256
 _MAX_REQUEST_BYTES = (BATCH_REGIONS + 1) * REGION_BYTES
 _MAX_REPLY_BYTES = 256 << 20
@@ -153,7 +149,6 @@ class VaultClient:
     def __init__(self, token: VaultToken, site: str = "") -> None:
         self._token = token
         self._label = f"vault {site} ({token.address})" if site else f"vault {token.address}"
-        self._tls = client_context()
         self._data_pool = [_PoolSlot() for _ in range(CONNECTIONS_PER_POOL)]
         self._control_pool = [_PoolSlot() for _ in range(CONNECTIONS_PER_POOL)]
 
@@ -215,13 +210,12 @@ class VaultClient:
             slot.requests.remove(extend_timeout)
 
     async def _open(self) -> _Connection:
-        streams = await asyncio.open_connection(*self._token.address, ssl=self._tls, limit=_MAX_REQUEST_BYTES)
-        connection = _Connection(*streams)
         try:
-            if (session := connection.writer.get_extra_info("ssl_object")) is None:
-                raise ConnectionResetError
-            if certificate_fingerprint(session.getpeercert(binary_form=True)) != self._token.fingerprint:
-                raise UserError("it has not issued this token", fix=_TOKEN_FIX)
+            dialed = await dial(self._token.address, self._token.fingerprint, buffer_bytes=_MAX_REQUEST_BYTES)
+        except WrongServer:
+            raise UserError("it has not issued this token", fix=_TOKEN_FIX) from None
+        connection = _Connection(dialed.reader, dialed.writer)
+        try:
             await connection.call((PROTOCOL_VERSION, self._token.secret), Done)
         except BaseException:
             connection.abort()
@@ -230,90 +224,53 @@ class VaultClient:
 
 
 class VaultServer:
-    """The listener of ``vault``. Unauthenticated clients have their own limit, and so cannot evict a transfer."""
+    """The service that gives the holders of ``secret`` access to ``vault``."""
 
     def __init__(self, vault: Vault, tls: ssl.SSLContext, secret: bytes) -> None:
         self._vault = vault
-        self._tls = tls
         self._secret = secret
         self._specs: Mapping[str, CommandSpec[Any, Any]] = {spec.name: spec for spec in vault.handlers}
-        self._listener: asyncio.Server | None = None
-        self._tasks = RunningTasks()
-        self._connections: set[_Connection] = set()
-        self._unauthenticated = EvictingPool[_Connection](*HTTP_CONNECTION_LIMITS)
-        self._authenticated = EvictingPool[_Connection](MAX_CLIENTS, MAX_CLIENTS)
+        self._listener = Listener("vault", self._serve, lambda: tls, buffer_bytes=_MAX_REQUEST_BYTES)
         self._refusals = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
 
     async def start(self, address: Address) -> None:
         """Listen at ``address``. Raises UserError."""
-
-        def new_protocol() -> asyncio.Protocol:
-            return asyncio.StreamReaderProtocol(asyncio.StreamReader(_MAX_REQUEST_BYTES), self._accept)
-
         try:
-            self._listener = await listen(new_protocol, *address)
+            await self._listener.listen(address)
         except OSError as error:
             problem = f"vault: cannot listen on {address}: {error.strerror}"
             raise UserError(problem, fix=fix_for_listening(error)) from None
 
     async def stop(self) -> None:
-        if self._listener is not None:
-            self._listener.close()
-        self._disconnect_all()
-        await self._tasks.stop()
+        await self._listener.stop()
 
     def set_secret(self, secret: bytes) -> None:
         """Accept only ``secret`` from now on."""
         if secret != self._secret:
             self._secret = secret
-            self._disconnect_all()
+            self._listener.disconnect_all()
 
-    def _disconnect_all(self) -> None:
-        for connection in self._connections:
-            connection.abort()
-
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._tasks) >= 2 * MAX_CLIENTS:  # the requests of evicted clients are waiting for a stalled disk
-            writer.transport.abort()
-            return
-        self._connections.add(connection := _Connection(reader, writer))
-        self._tasks.add(asyncio.create_task(self._serve(connection, get_remote_host(writer.transport))))
-
-    async def _serve(self, connection: _Connection, host: str) -> None:
-        try:
-            _admit(self._unauthenticated, host, connection)
-            async with asyncio.timeout(2 * CONNECT_TIMEOUT_SECONDS):
-                await self._authenticate(connection, host)
-            self._unauthenticated.discard(host, connection)
-            _admit(self._authenticated, host, connection)
-            await self._serve_requests(connection, host)
-        except (OSError, EOFError, ValueError) as error:
-            log.debug("vault: connection from %s ended: %s", host, describe_network_error(error))
-        finally:
-            connection.abort()
-            self._connections.remove(connection)
-            self._unauthenticated.discard(host, connection)
-            self._authenticated.discard(host, connection)
-
-    async def _serve_requests(self, connection: _Connection, host: str) -> None:
+    async def _serve(self, client: Client) -> None:
+        connection = _Connection(client.reader, client.writer)
+        await self._authenticate(connection, client)
         keepalives = asyncio.create_task(connection.send_keepalives())
         try:
             while True:
                 name, request = await connection.receive(tuple[str, Raw], _MAX_REQUEST_BYTES)
-                await connection.send(await self._execute(name, request, host))
+                await connection.send(await self._execute(name, request, client.host))
         finally:
             keepalives.cancel()
 
-    async def _authenticate(self, connection: _Connection, host: str) -> None:
-        await accept_tls(connection.writer, self._tls, 2 * CONNECT_TIMEOUT_SECONDS)
+    async def _authenticate(self, connection: _Connection, client: Client) -> None:
         version, secret = await connection.receive(tuple[int, bytes], _MAX_HELLO_BYTES)
         if not hmac.compare_digest(secret, self._secret):
             error = UserError("the token has been revoked", fix=_TOKEN_FIX)
         elif version != PROTOCOL_VERSION:
             error = UserError(f"protocol {version} is not supported", fix="upgrade the vault")
         else:
+            client.admit()
             return await connection.send((None, Done()))
-        await connection.send(self._refuse(host, "login", error))
+        await connection.send(self._refuse(client.host, "login", error))
         await connection.receive(bytes, 0)  # fails when the client has read the reply, and disconnects
         raise ConnectionAbortedError
 
@@ -329,8 +286,3 @@ class VaultServer:
         if self._refusals.should_log(host):
             log.warning("vault: %s from %s refused: %s", request, host, make_printable(str(error)))
         return Failure.of(error), None
-
-
-def _admit(pool: EvictingPool[_Connection], host: str, connection: _Connection) -> None:
-    if (evicted := pool.add(host, connection)) is not None:
-        evicted.abort()

@@ -23,8 +23,9 @@ from target.configuration.lun_history import first_free
 from target.configuration.volumes import MAX_VOLUMES, Pending, check_name
 from target.management.backup.transport import VaultServer
 from target.management.reconcile.site_volume import VolumeDropIn
-from target.management.setup.exchange import server_context
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
+from target.network.key_pair import KeyPair
+from target.network.tls import create_context, read_pem
 from target.snapshots.side_file import bitmap_bytes
 from target.state.drop_in_store import SECRETS_DIRECTORY
 
@@ -47,9 +48,10 @@ class VaultService:
         )
         path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
         try:
-            self._server = VaultServer(self.vault, server_context(path, path), settings.secret)
+            tls = create_context(is_server=True, own=KeyPair.split(read_pem(path)))
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}", fix="restore it from a backup") from None
+        self._server = VaultServer(self.vault, tls, settings.secret)
 
     async def start(self) -> None:
         await self._server.start(self.settings.token.address)

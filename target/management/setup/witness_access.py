@@ -13,10 +13,11 @@ from collections.abc import Sequence
 from storage_model.errors import UserError
 from storage_model.management.witness import WitnessSettings
 from storage_model.options.secret import Secret
-from storage_model.options.token import WitnessToken, certificate_fingerprint
-from storage_model.pair.timeouts import WITNESS_CONNECT_TIMEOUT_SECONDS
+from storage_model.options.token import WitnessToken
 from target.configuration.credentials import load_witness_credentials
 from target.configuration.witness import WitnessConfig
+from target.network.dialer import WrongServer, dial
+from target.network.tls import create_context
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, StoreUnreachable
@@ -45,16 +46,22 @@ def find_token(words: Sequence[str], etcd_options: Sequence[str]) -> WitnessToke
 def resolve_token(token: WitnessToken) -> WitnessSettings:
     """Fetch the certificate of the token's witness, and return the settings for it. Blocks; raises UserError."""
     try:
-        certificate = ssl.get_server_certificate(token.address, timeout=2 * WITNESS_CONNECT_TIMEOUT_SECONDS)
+        certificate = asyncio.run(_fetch_certificate(token))
     except (OSError, UnicodeError) as error:
         raise _explain(token, error) from None
-    if certificate_fingerprint(ssl.PEM_cert_to_DER_cert(certificate)) != token.fingerprint:
+    except WrongServer:
         raise UserError(
             f"the server at {token.address} does not have the token's certificate: the token was rotated, the witness"
             " has a new state directory, or another server has its address",
             fix=_FIX_FOR_OTHER_SERVER,
-        )
-    return WitnessSettings((token.url,), user=USER, ca=certificate, password=token.password)
+        ) from None
+    return WitnessSettings((token.url,), user=USER, ca=ssl.DER_cert_to_PEM_cert(certificate), password=token.password)
+
+
+async def _fetch_certificate(token: WitnessToken) -> bytes:
+    dialed = await dial(token.address, token.fingerprint)
+    dialed.writer.transport.abort()
+    return dialed.certificate
 
 
 def _explain(token: WitnessToken, error: Exception) -> UserError:
@@ -73,7 +80,8 @@ def _explain(token: WitnessToken, error: Exception) -> UserError:
 
 def check_built_in_witness(token: WitnessToken, settings: WitnessSettings) -> None:
     """Log in with the result of :func:`resolve_token`, and write a test key. Blocks; raises UserError."""
-    credentials = Credentials(ssl.create_default_context(cadata=settings.ca), USER, Secret(token.password.encode()))
+    tls = create_context(is_server=False, trusted=settings.ca)
+    credentials = Credentials(tls, USER, Secret(token.password.encode()))
     fix = "see the log of pairvol witness serve, and compare the token with that of pairvol witness token"
     asyncio.run(_check([Endpoint(*token.address, tls=True)], credentials, fix))
 

@@ -25,6 +25,8 @@ from storage_model.process.tcp import log_accept_failures
 from target.management.setup.options import WITNESS_PORT
 from target.management.setup.site_directory import SiteDirectory, check_is_local
 from target.network.certificates import generate_service_certificate
+from target.network.key_pair import KeyPair
+from target.network.tls import create_context
 from target.replication.witness.server import ServerCredentials, WitnessServer
 from target.runtime.signals import handle_signals
 from target.state.drop_in_store import DROP_IN_DIRECTORY, SECRETS_DIRECTORY
@@ -164,11 +166,9 @@ class WitnessDirectory:
         return UserError(f"{self._identity_path} is damaged", fix=fix)
 
     def _load_credentials(self, identity: _Identity) -> ServerCredentials:
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        tls.minimum_version, tls.num_tickets = ssl.TLSVersion.TLSv1_3, 0
         try:
-            tls.load_cert_chain(self._identity_path, password="")
-        except OSError:
+            tls = create_context(is_server=True, own=KeyPair.split(identity.pem))
+        except (OSError, ValueError):
             raise self._damage() from None
         return ServerCredentials(tls, identity.token.password)
 

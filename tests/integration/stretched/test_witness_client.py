@@ -77,10 +77,10 @@ async def test_many_callers_share_one_request_and_one_connection(
     witness = await start_witness(stack, tmp_path)
     store = await stack.enter_async_context(Etcd([Endpoint(*witness.address)]))
     await store.compare_and_swap("mark", None, "1")
-    (connection,) = witness._connections
+    (connection,) = witness._listener._connections
     await asyncio.gather(*(store.create_guarded(f"r{number}", "a", "mark", "1") for number in range(256)))
     assert await asyncio.gather(*(store.read(f"r{number}") for number in range(256))) == ["a"] * 256
-    assert len(sent) == 1 + 1 + 2 and list(witness._connections) == [connection]
+    assert len(sent) == 1 + 1 + 2 and list(witness._listener._connections) == [connection]
 
 
 @pytest.mark.parametrize("fault", ["stalled", "failing"])

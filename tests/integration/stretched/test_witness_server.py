@@ -5,6 +5,7 @@ import json
 import logging
 import shutil
 import sqlite3
+import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
@@ -19,6 +20,7 @@ from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from target.harness.processes import ChildProcess
 from target.harness.waiting import wait_until
+from target.network import listener
 from target.replication.witness import key_file, member, server
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.key_file import KeyFile
@@ -111,6 +113,31 @@ async def test_write_is_acknowledged_only_after_it_is_flushed(
         assert await store.read("r") == "b", "the failed write must not come back"
 
 
+async def test_stop_waits_for_a_write_in_flight(
+    witness: WitnessServer, store: Etcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_started = threading.Event()
+    may_continue = threading.Event()
+    save = witness._file.save
+
+    def save_slowly(changes: dict[bytes, bytes]) -> None:
+        has_started.set()
+        may_continue.wait(DEADLINE)
+        save(changes)
+
+    monkeypatch.setattr(witness._file, "save", save_slowly)
+    write = asyncio.create_task(store.compare_and_swap("mark", None, "1"))
+    await wait_until(has_started.is_set, what="the write")
+    stop = asyncio.create_task(witness.stop())
+    with pytest.raises(StoreUnreachable):
+        await write
+    assert not stop.done()
+    may_continue.set()
+    await stop
+    await witness.start()
+    assert await store.read("mark") == "1"
+
+
 async def test_requests_do_not_pile_up_behind_a_stalled_disk(
     witness: WitnessServer, store: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +213,7 @@ async def test_idle_clients_are_evicted_but_an_array_is_not(
     witness: WitnessServer, store: Etcd, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(server, "CONNECTION_TIMEOUT_SECONDS", 2 * DEADLINE)
+    monkeypatch.setattr(listener, "AUTHENTICATION_SECONDS", 2 * DEADLINE)
     caplog.set_level(logging.INFO)
     await store.read("mark")
     async with idle_http_clients(witness.url):
@@ -207,9 +235,9 @@ async def test_incomplete_request_times_out(witness: WitnessServer, monkeypatch:
 @pytest.mark.parametrize(
     ("request_bytes", "message"),
     [
-        pytest.param(b"hello\r\n\r\n", "not an HTTP/1 request", id="not HTTP"),
-        pytest.param(RANGE + b"\r\n", "Content-Length", id="no length"),
-        pytest.param(RANGE + b"Content-Length: -1\r\n\r\n", "Content-Length", id="negative length"),
+        pytest.param(b"hello\r\n\r\n", "not a valid HTTP/1 message", id="not HTTP"),
+        pytest.param(RANGE + b"\r\n", "key is not provided", id="no body"),
+        pytest.param(RANGE + b"Content-Length: -1\r\n\r\n", "not a valid HTTP/1 message", id="negative length"),
         pytest.param(RANGE + b"Content-Length: 7000000\r\n\r\n" + bytes(70000), "too large", id="long body"),
         pytest.param(LOGIN + b"Content-Length: 5000\r\n\r\n", "too large", id="long login"),
         pytest.param(RANGE + b"x" * 70000, "too large", id="long header"),

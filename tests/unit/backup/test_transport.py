@@ -5,7 +5,6 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from unittest.mock import Mock, patch
 
 import pytest
@@ -29,8 +28,9 @@ from target.faults.proxy import LinkProxy
 from target.harness.processes import free_port
 from target.management.backup import transport
 from target.management.backup.transport import PROTOCOL_VERSION, VaultClient, VaultServer
-from target.management.setup.exchange import client_context, server_context
+from target.network import listener as shared_listener
 from target.network.certificates import generate_service_certificate
+from target.network.tls import create_context
 from tests.support.vault_bench import VaultBench
 
 _SECRET, _MAX_CLIENTS = b"secret", 40
@@ -47,18 +47,18 @@ READ_REQUEST = RegionsRequest("v", "0", "v", [0])
 class Listener:
     """The ``server`` of a vault, with a ``client`` that has its token."""
 
-    def __init__(self, bench: VaultBench, path: Path) -> None:
+    def __init__(self, bench: VaultBench) -> None:
         made = generate_service_certificate("vault", "127.0.0.1")
-        path.write_text(made.certificate + made.private_key)
         fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(made.certificate))
         self.token = VaultToken(Address("127.0.0.1", free_port()), fingerprint, _SECRET)
-        self.server = VaultServer(bench.vault, server_context(str(path), str(path)), _SECRET)
+        self.server = VaultServer(bench.vault, create_context(is_server=True, own=made), _SECRET)
         self.client, self.disk = VaultClient(self.token), bench.target.disk
         self.writers: list[asyncio.StreamWriter] = []
 
     async def send(self, data: bytes) -> asyncio.StreamReader:
         """Open a connection, which has TLS unless ``data`` is empty."""
-        reader, writer = await asyncio.open_connection(*self.token.address, ssl=client_context() if data else None)
+        tls = create_context(is_server=False) if data else None
+        reader, writer = await asyncio.open_connection(*self.token.address, ssl=tls)
         self.writers.append(writer)
         writer.write(data)
         return reader
@@ -74,13 +74,14 @@ async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
 
 
 @pytest.fixture
-async def listener(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listener]:
+async def listener(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listener]:
     """A vault with one point, which it must still serve after the test. No login times out."""
     errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-    monkeypatch.setattr(transport, "MAX_CLIENTS", _MAX_CLIENTS)
+    monkeypatch.setattr(shared_listener, "MAX_AUTHENTICATED_CLIENTS", _MAX_CLIENTS)
     monkeypatch.setattr(transport, "CONNECT_TIMEOUT_SECONDS", 60)
-    listener = Listener(bench := await VaultBench().start(), tmp_path / "vault.pem")
+    monkeypatch.setattr(shared_listener, "AUTHENTICATION_SECONDS", 60)
+    listener = Listener(bench := await VaultBench().start())
     point = await bench.back_up()
     await listener.server.start(listener.token.address)
     with listener.client:
@@ -131,7 +132,7 @@ async def test_client_over_the_limit_evicts_the_oldest(listener: Listener) -> No
 
 
 async def test_silent_client_is_disconnected(listener: Listener) -> None:
-    with patch.object(transport, "CONNECT_TIMEOUT_SECONDS", 0.01):
+    with patch.object(shared_listener, "AUTHENTICATION_SECONDS", 0.01):
         await read_until_closed(await listener.send(b""))
 
 
