@@ -60,6 +60,11 @@ COMMIT_TIMEOUT_SECONDS: Final = 2.0
 after the command has failed. It allows for a slow fsync; keep the shim's ``--deadline`` above it."""
 FORWARD_MARGIN_SECONDS: Final = 0.3
 """Additional time that a pair operation waits if it was forwarded to the peer, so that the peer times out first."""
+PLANNED_DRAIN_SECONDS: Final = 0.5
+"""Time for which a planned swap of a stretched pair waits at each array for the host commands in flight. A command that
+takes longer may fail with NOT READY, ALUA transition (2/04/0A)."""
+PLANNED_HOLD_SECONDS: Final = 3.0
+"""Maximum time for which that swap holds new host commands."""
 RESYNC_IMAGE_TIMEOUT_SECONDS: Final = 4.0
 """Time that the commit of a resync waits for the creation of the resync image. The resync then runs without one."""
 QUORUM_IMAGE_TIMEOUT_SECONDS: Final = 0.5
@@ -77,6 +82,9 @@ UNREADABLE_POLL_SECONDS: Final = 1.0
 host writes near such a block."""
 UNREADABLE_MAX_BACKOFF_SECONDS: Final = 30.0
 """Maximum delay between the retries of unreadable blocks."""
+
+assert COMMIT_TIMEOUT_SECONDS + FORWARD_MARGIN_SECONDS < PLANNED_HOLD_SECONDS, "the hold must outlast a timely commit"
+assert PLANNED_HOLD_SECONDS < HOST_PATH_TIMEOUT_SECONDS, "a held write must start before its host retries it"
 
 # Heartbeats and read leases (stretched pairs)
 

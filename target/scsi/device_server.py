@@ -3,7 +3,8 @@
 A command reaches its handler if these conditions hold, in this order:
 
 1. The LU exists (SAM-5 4.7). INQUIRY, REPORT LUNS and REQUEST SENSE also work without one (SPC-4 6.4.1).
-2. The task set is not full, older ORDERED tasks have ended (SAM-5 8), and the LUN mapping of the nexus is not stale.
+2. The task set is not full, no planned pair change holds it, older ORDERED tasks have ended (SAM-5 8), and the LUN
+   mapping of the nexus is not stale.
 3. No reset unit attention is pending, and the command has a row in the command table (SPC-4 4.2.5).
 4. The command passes the admission check (``target.scsi.admission``), which the row controls.
 5. No injected fault takes the command over (``target.scsi.fault_effects``).
@@ -255,7 +256,7 @@ class DeviceServer:
         tasks = lu.tasks
         if tasks.is_full and id(task) not in tasks.stalled:
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
-        if tasks.ordered or task.attribute is not _SIMPLE:
+        if tasks.ordered or tasks.holds or task.attribute is not _SIMPLE:
             return self._begin_ordered(lu, task)
         try:
             outcome = self._admit_and_dispatch(lu, task)
@@ -297,6 +298,7 @@ class DeviceServer:
             or lu.vectored_volume is None
             or lu.tasks.is_full
             or lu.tasks.ordered
+            or lu.tasks.holds
             or (lu.stale_nexuses and nexus in lu.stale_nexuses)
             or nexus in lu.unit_attentions.pending
             or lu.range_lock.exclusive
@@ -347,7 +349,13 @@ class DeviceServer:
         if lu.pair is not None and task.peer_heartbeat is None:
             task.peer_heartbeat = lu.pair.peer_heartbeat
         lu.tasks.add(task)
-        return self._finish(lu, task, self._execute_in_order(lu, task))
+        return self._finish(lu, task, self._execute_after_holds(lu, task))
+
+    async def _execute_after_holds(self, lu: LogicalUnit, task: ScsiTask) -> TaskOutcome:
+        if lu.tasks.holds and task.cdb[0] not in _PAIR_CONTROL:
+            with lu.tasks.keeping_dormant(task):
+                await lu.tasks.holds[-1].wait()
+        return await self._execute_in_order(lu, task)
 
     async def _execute_after(
         self, wait: Callable[[], Awaitable[object]], lu: LogicalUnit, task: ScsiTask

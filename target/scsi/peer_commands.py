@@ -1,6 +1,7 @@
 """Execution of the commands, resets and parameter changes that the peer sends for a paired logical unit. [C]"""
 
 import logging
+from asyncio import Event
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
@@ -25,13 +26,14 @@ log = logging.getLogger("pairvol.pair")
 
 _BATCH_CDB: Final = bytes([OperationCode.WRITE_16]).ljust(16, b"\0")
 """The CDB of the task that stands for a batch of forwarded writes in the admission check and in the task set."""
+_NOT_DRAINED: Final = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT, OperationCode.EXTENDED_COPY)
+"""The commands that wait for a hold to end: the pair change itself, and a copy, whose reads and writes are held."""
 
 
 class PeerCommands:
     """The operations that the peer array triggers on one local LU: forwarded commands, resets and mode changes.
 
-    Implements ``SharedUnit`` and ``ForwardingUnit``. Eject and load are not replicated, because a paired LU is never
-    removable.
+    Implements ``PairedUnit``. Eject and load are not replicated, because a paired LU is never removable.
     """
 
     def __init__(self, server: DeviceServer, lu: LogicalUnit) -> None:
@@ -121,6 +123,18 @@ class PeerCommands:
     def abort_forwarded(self) -> None:
         """Abort all forwarded commands in flight, without waiting for them to end."""
         abort(self._lu.tasks.find_by_nexus(PEER_NEXUS))
+
+    def hold_commands(self, released: Event, on_drained: Callable[[], None]) -> None:
+        """Keep new commands from starting until ``released`` is set. Call ``on_drained`` once the others have ended."""
+        tasks = self._lu.tasks
+        tasks.holds.append(released)
+        started = [task for task in tasks.all() if task.cdb[0] not in _NOT_DRAINED and not tasks.is_dormant(task)]
+        tasks.call_when_ended(started, on_drained)
+
+    def release_commands(self, released: Event) -> None:
+        """Stop holding new commands for ``released``. Does nothing if that hold has already ended."""
+        if released in self._lu.tasks.holds:
+            self._lu.tasks.holds.remove(released)
 
     async def reset(self, condition: AscAscq) -> None:
         """Reset the LU at this array, and also abort commands that still wait for Data-Out in a transport."""

@@ -677,7 +677,7 @@ def _tasks_of(tasks: TaskSet) -> Any:
     """Describe a task set by position, because its keys are memory addresses."""
     place = {key: number for number, key in enumerate(tasks._tasks)}
     watchers = [(sorted(place[key] for key in waiting), notify) for waiting, notify in tasks._watchers]
-    return list(tasks._tasks.values()), watchers
+    return list(tasks._tasks.values()), watchers, tasks.holds
 
 
 def _attentions_of(attentions: UnitAttentions) -> Any:

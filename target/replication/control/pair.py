@@ -6,6 +6,7 @@ from typing import Protocol
 from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from target.replication.control.handshake import Handshake
+from target.replication.control.host_hold import HoldableUnit
 from target.replication.control.lu_sync import LuSync, SharedUnit
 from target.replication.control.reservations import PairReservations
 from target.replication.control.scsi2_reserve import ReserveHolder
@@ -18,7 +19,7 @@ from target.replication.resync.resync import Resync
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 
-class PairedUnit(SharedUnit, ForwardingUnit, Protocol):
+class PairedUnit(SharedUnit, ForwardingUnit, HoldableUnit, Protocol):
     """The local logical unit, to which the peer's forwarded commands, resets and mode page changes are applied."""
 
 
@@ -30,6 +31,7 @@ class Pair:
     ) -> None:
         self.replica = replica
         self.reservations = reservations
+        self.unit = unit
         self.tasks = BackgroundTasks(f"pair {replica.identity.name}")
         self.p_vol = PrimaryVolume(replica)
         self.s_vol = SecondaryVolume(replica)

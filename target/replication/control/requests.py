@@ -31,6 +31,7 @@ from storage_model.pair.tiebreak import is_failover_ready, make_forced_epoch, ta
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, FORWARD_MARGIN_SECONDS
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
 from storage_model.protocol.proposal_frames import decode_request, encode_request
+from target.replication.control.host_hold import HostHold
 from target.replication.control.messages import decode_refusal, encode_refusal, is_final_refusal
 from target.replication.control.pair import Pair, check_disk_not_stalled, check_not_busy, check_pairable
 from target.replication.control.votes import Votes
@@ -198,6 +199,11 @@ class Requests:
                 raise
             raise PairRefused(Refusal.NO_VOTE, f"timed out after {COMMIT_TIMEOUT_SECONDS:g} s") from None
 
+    def _hold_hosts(self, change: _Change) -> HostHold:
+        """Return the hold for a planned change of stretched pairs. For any other change it holds nothing."""
+        is_planned = change.request.verb is PairVerb.SWAP_RESYNC and change.replica.identity.is_stretched
+        return HostHold([self._pairs[name].unit for name in change.names] if is_planned else (), self._wait_for)
+
     # Forwarding between the arrays
 
     async def _forward(self, change: _Change, names: Sequence[str]) -> int:
@@ -208,7 +214,8 @@ class Requests:
         replica, request, replicas = change.replica, change.request, [self._replicas[name] for name in names]
         self._check_connected(names)
         # Quiesce the S-VOLs first: the resync source must not change while the swap is being committed.
-        async with self._replicas.quiesce(names):
+        quiesced = self._replicas.quiesce(names)
+        async with self._hold_hosts(change), quiesced:
             _check_not_superseded(replica, request)
             if request.verb in SWAP_VERBS:
                 await self._replicas.save_swap_doubt(names)
@@ -269,7 +276,7 @@ class Requests:
         # In-doubt proposals are resolved first, which needs the locks of all their pairs.
         led += [name for proposal in self._in_doubt_proposals(led) for name in proposal if name not in led]
         locked = {name: self._replicas.get(name) for name in led}
-        async with self._replicas.lock(led):
+        async with self._hold_hosts(change), self._replicas.lock(led):
             led = [name for name, each in locked.items() if each is not None and self._replicas.get(name) is each]
             if not replica.is_leader or self._replicas.get(change.pair_name) is not replica:
                 raise PairRefused(Refusal.BUSY)  # the P-VOL moved, or a reload removed the pair, while this waited

@@ -198,14 +198,14 @@ class SecondaryVolume:
     async def _flush_p_vol(self, frame: Frame) -> Frame:
         """At the P-VOL's array, handle a FLUSH frame that the peer sends for a host that flushed the S-VOL.
 
-        During a pair change the frame is rejected. Waiting would deadlock, because the change waits for that flush.
+        It bypasses the write gate. Waiting there would deadlock, because a pair change waits for that flush.
         """
         replica = self._replica
         # A stretched P-VOL has the writes of the hosts at both arrays, even just after mirroring has stopped.
         has_all = replica.state in MIRRORED_STATES or (
             replica.identity.is_stretched and not (replica.is_fenced or replica.is_fetching)
         )
-        if replica.host_gate.close_count or frame.epoch != replica.record.committed.epoch or not has_all:
+        if frame.epoch != replica.record.committed.epoch or not has_all:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         try:
             await replica.flush()

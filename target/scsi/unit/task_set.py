@@ -1,5 +1,6 @@
-"""The task set of one logical unit: task ordering and aborts (SAM-5 7 and 8)."""
+"""The task set of one logical unit: task ordering and aborts (SAM-5 7 and 8). [C]"""
 
+from asyncio import Event
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -23,7 +24,17 @@ class TaskSet:
     be cancelled. Use :meth:`call_when_ended` to be sure that no late write follows.
     """
 
-    __slots__ = ("_batched_count", "_batches", "_limit", "_tasks", "_watchers", "dormant", "ordered", "stalled")
+    __slots__ = (
+        "_batched_count",
+        "_batches",
+        "_limit",
+        "_tasks",
+        "_watchers",
+        "dormant",
+        "holds",
+        "ordered",
+        "stalled",
+    )
 
     def __init__(self) -> None:
         self._tasks: dict[int, ScsiTask] = {}  # keyed by id(), because tags are unique only per nexus
@@ -31,7 +42,9 @@ class TaskSet:
         self._batched_count = 0  # number of tasks in those batches
         self._watchers: list[tuple[set[int], Callable[[], None]]] = []
         self.dormant: set[int] = set()
-        """The id() of each task that waits for older tasks or for an injected fault."""
+        """The id() of each task that waits for older tasks, for a hold or for an injected fault."""
+        self.holds: list[Event] = []
+        """One event for each planned pair change in progress. A new command of a host waits for the latest."""
         self._limit = MAX_TASKS
         self.ordered: list[ScsiTask] = []
         """The ORDERED tasks that have not completed. Later tasks wait for them (SAM-5 8.7)."""

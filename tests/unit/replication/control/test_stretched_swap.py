@@ -8,11 +8,16 @@ import pytest
 from initiator_shim.pair_control.takeover import TakeoverMethod, plan_takeover
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
+from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.harness.waiting import wait_until
-from tests.support.two_sites.hosts import read, write_with_retry
+from target.scsi.unit.task import ScsiTask
+from tests.support.plain_write import execute_batched
+from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.hosts import execute, read, write_with_retry
 from tests.support.two_sites.link import answers_proposal, is_type
-from tests.support.two_sites.pairs import Stretched, refusal, stretched_pair
+from tests.support.two_sites.pairs import Group, Stretched, refusal, stretched_pair
+from tests.support.virtual_time import until_idle
 
 
 @pytest.fixture
@@ -34,6 +39,65 @@ async def test_swap_stays_in_pair_and_keeps_the_arbiter(pair: Stretched) -> None
     }
     for site in (pair.a, pair.b):
         assert [await read(site, lba) for lba in (1, 2, 3)] == ["old", "at a", "at b"]
+
+
+def _list_commands(lba: int) -> list[tuple[str, bytes]]:
+    """Return one command of each kind for the block ``lba``, with its Data-Out."""
+    return [
+        (f"2a00{lba:08x}00000100", block("x")),  # WRITE
+        (f"2800{lba:08x}00000100", b""),  # READ
+        ("35000000000000000000", b""),  # SYNCHRONIZE CACHE
+        (f"8900{lba:016x}000000010000", block("x") + block("y")),  # COMPARE AND WRITE
+        (f"4100{lba:08x}00000100", block("z")),  # WRITE SAME
+        ("000000000000", b""),  # TEST UNIT READY
+    ]
+
+
+@pytest.mark.parametrize("has_fast_path", [False, True])
+async def test_swaps_of_a_group_fail_no_command_at_either_site(has_fast_path: bool) -> None:
+    sites = Group({"data": False, "log": False}, stretched=True)
+    if has_fast_path:
+        sites.enable_fast_path()
+    failures: list[tuple[str, str, ScsiStatus, str]] = []
+    swapped = asyncio.Event()
+
+    async def use(site: Site, lba: int) -> None:
+        while not swapped.is_set():
+            for cdb, data in _list_commands(lba):
+                task = ScsiTask(site.nexus(), site.lu.lun, lba, bytes.fromhex(cdb), data, BLOCK)
+                outcome = await asyncio.create_task(
+                    execute_batched(site.server, task) if lba == 0 else site.server.execute(task)
+                )
+                if outcome.status is not ScsiStatus.GOOD:
+                    failures.append((site.name, cdb, outcome.status, outcome.sense.hex()))
+
+    async with sites:
+        await sites.mirror()
+        hosts = [
+            asyncio.create_task(use(site, lba))
+            for site in sites.members
+            for lba in (range(4) if site.name == "a" else range(4, 8))
+        ]
+        for turns, array in enumerate([sites.b, sites.a] * 8):
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            await array.members["data"].do(PairVerb.SWAP_RESYNC)
+            sites.check_p_vols(array)
+        swapped.set()
+        await asyncio.gather(*hosts)
+    assert failures == []
+
+
+async def test_hold_ends_after_its_time_limit_if_the_swap_hangs(pair: Stretched) -> None:
+    pair.a.state_dir.running.clear()
+    swap = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
+    await until_idle()
+    inquiry = asyncio.create_task(execute(pair.a, "120000002400"))
+    await until_idle()
+    assert not inquiry.done()
+    pair.a.times_out.set()
+    assert (await inquiry).status is ScsiStatus.GOOD
+    assert await swap is Refusal.NO_VOTE
 
 
 @pytest.mark.parametrize("winner", ["a", "b"])
