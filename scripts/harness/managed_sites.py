@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Self
 
 from scripts.harness.witness import WitnessProcess
+from storage_model.management.witness import WitnessSettings
 from storage_model.options.token import JoinToken
 from storage_model.protocol.management import JsonObject
 from target.harness.arrays import Portal
@@ -14,7 +15,6 @@ from target.harness.processes import Completed, free_port, run_to_end
 from target.harness.site import SiteProcess
 from target.harness.waiting import wait_until
 from target.management.setup import commands
-from target.management.setup.bundle import Bundle
 
 TIMEOUT_SECONDS = 120.0
 
@@ -37,10 +37,7 @@ class ManagedSite(SiteProcess):
 
     def init(self, *witness: str) -> str:
         """Do the work of ``pairvol init`` in this process, and return the join token."""
-        bundle = Bundle()
-        if witness:
-            bundle.add_witness({"endpoints": list(witness)})
-        self.settings = commands.init(self.state, self.options, bundle)
+        self.settings = commands.init(self.state, self.options, WitnessSettings(witness) if witness else None)
         return str(self.settings["token"])
 
     def init_vault(self, keep: str) -> str:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Self
 
 from storage_model.options.secret import Secret
-from storage_model.process.locations import WITNESS_IDENTITY_FILE
+from storage_model.process.locations import SECRETS_DIRECTORY, WITNESS_IDENTITY_FILE
 from target.faults.proxy import LinkProxy
 from target.harness.processes import ChildProcess, free_port
 from target.harness.waiting import wait_until
@@ -17,7 +17,6 @@ from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.registers import Endpoint, StoreUnreachable
 from target.replication.witness.server import USER
-from target.state.drop_in_store import SECRETS_DIRECTORY
 
 _DATA_DIRECTORY = "witness"
 """The subdirectory in which either kind of witness persists its keys."""

@@ -144,6 +144,8 @@ class VolumeFacts(Message, frozen=True):
     """True for an active/passive quorum disk that has persistent registrations."""
     should_arm: bool = False
     """True if the quorum disk arms itself as soon as it is in sync."""
+    is_managed: bool = True
+    """False if the volume is hand-written, so that no command changes its settings."""
 
 
 class AccessFacts(Message, frozen=True):

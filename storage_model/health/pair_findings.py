@@ -65,6 +65,8 @@ def _check_settings(view: VolumeView) -> Iterator[Finding]:
         text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
         condition = f"To complete the growth, once {view.site if sizes[0] < sizes[1] else view.peer} has the space"
         fix = Fix(condition, f"pairvol volume grow {volume.name} {format_exact_size(max(sizes))}")
+        if not volume.is_managed:
+            fix = Fix(f"{condition}, raise the size in its configuration file, and run there", "pairvol config reload")
         detail = volume.mismatch and "replication waits for that (see running-two-sites.md#grow-a-volume)"
         yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", detail, fix)
     elif volume.mismatch:

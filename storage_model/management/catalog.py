@@ -122,9 +122,10 @@ class VolumeEntry(Stored, frozen=True):
     creation: Creation
     adopted_at: tuple[str, ...] = ()
     """The sites whose local volume of this name becomes the replica. Any other site gets a new store."""
-    files: dict[str, str] = field(default_factory=dict)
-    """The requested paths of the new stores, by site."""
     removal: Removal | Reconfiguration | None = None
+
+    def with_size(self, size_bytes: int) -> "VolumeEntry":
+        return replace(self, settings=replace(self.settings, size_bytes=size_bytes))
 
 
 class Account(Stored, frozen=True):
@@ -188,22 +189,15 @@ class Catalog(Stored, frozen=True):
     """The volumes and the hosts of an installation, by name. The ``with`` methods return a changed copy."""
 
     volumes: dict[str, VolumeEntry] = field(default_factory=dict)
-    sizes: dict[str, Unsigned] = field(default_factory=dict)
-    """The sizes in bytes to which commands have enlarged pairs, by pair name.
-
-    They are not part of ``volumes``, so that a growth at one site cannot override a removal at the other.
-    """
     kept: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The sites that have kept a formerly replicated volume. After a restore from a backup, they keep it again."""
     hosts: dict[str, Host] = field(default_factory=dict)
-    admin: Account | None = None
-    """The account for remote administration, once its first secret has been replaced."""
     witness: WitnessSettings | None = None
-    """The witness, once a command has changed it. It has no endpoints if it was removed."""
+    """The witness from ``init`` or ``witness set``."""
     overridden: dict[str, str] = field(default_factory=dict)
     """The values that a concurrent change has overridden, until the next command for their entry.
 
-    The key is the name of a host, "admin" or "witness".
+    The key is the name of a host, or "witness".
     """
     schedules: dict[str, SnapshotSchedule] = field(default_factory=dict)
     backups: dict[str, BackupSchedule] = field(default_factory=dict)
@@ -218,23 +212,22 @@ class Catalog(Stored, frozen=True):
         mappings = {VolumeMapping(site, name) for site in sites}
         return sorted(key for key, host in self.hosts.items() if host.mappings & mappings)
 
-    def find_size(self, pair: str) -> int:
-        """Return the size in bytes that the volumes of ``pair`` should have at least, or 0."""
-        return self.sizes.get(pair, self.volumes[pair].settings.size_bytes if pair in self.volumes else 0)
-
     def with_volume(self, name: str, entry: VolumeEntry) -> "Catalog":
         kept, removal = _omit(self.kept, name), entry.removal
         if removal is not None and removal.alone_at in removal.kept_at:  # the peer's own removal may replace this one
             kept[name] = (removal.alone_at,)
-        sizes = self.sizes if name in self.volumes else _omit(self.sizes, name)
-        return replace(self, volumes=self.volumes | {name: entry}, sizes=sizes, kept=kept)
+        return replace(self, volumes=self.volumes | {name: entry}, kept=kept)
 
-    def with_size(self, pair: str, size_bytes: int) -> "Catalog":
-        return replace(self, sizes=self.sizes | {pair: size_bytes})
+    def with_size(self, name: str, size_bytes: int) -> "Catalog":
+        """Change the size of the volume ``name``, unless it has been removed."""
+        if (entry := self.volumes.get(name)) is None:
+            return self
+        return replace(self, volumes=self.volumes | {name: entry.with_size(size_bytes)})
 
     def with_hosts(self, hosts: Mapping[str, Host | None]) -> "Catalog":
         """Add or replace ``hosts``, and remove those that are None."""
-        return replace(self, hosts={name: host for name, host in {**self.hosts, **hosts}.items() if host is not None})
+        remaining = {name: host for name, host in {**self.hosts, **hosts}.items() if host is not None}
+        return replace(self, hosts=remaining)
 
     def with_schedule(self, name: str, schedule: SnapshotSchedule | None) -> "Catalog":
         return replace(self, schedules=_omit(self.schedules, name) | ({name: schedule} if schedule else {}))
@@ -264,7 +257,6 @@ class Catalog(Stored, frozen=True):
         return replace(
             scheduled.without_schedules(removal.ended_schedules),
             volumes=_omit(self.volumes, name),
-            sizes=_omit(self.sizes, name),
             kept=kept_at,
             hosts=hosts,
         )
@@ -297,7 +289,7 @@ class Catalog(Stored, frozen=True):
             catalog = catalog.without_volume(name)
         schedules = {name: each for name, each in catalog.schedules.items() if each.site != site}
         backups = {name: each for name, each in catalog.backups.items() if each.site != site}
-        catalog = replace(catalog, volumes={}, sizes={}, schedules=schedules, backups=backups)
+        catalog = replace(catalog, volumes={}, schedules=schedules, backups=backups)
         catalog = catalog.without_local_volumes(site, ())
         return catalog.with_hosts(
             {name: replace(host, near="") for name, host in catalog.hosts.items() if host.near == site}

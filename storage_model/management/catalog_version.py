@@ -11,7 +11,7 @@ the fact's change, that fact has been deleted. This gives three guarantees:
 1. If one version includes all changes of the other, the merge is that version.
 2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the later,
    or else the larger of two sizes or numbers of snapshots to keep. The array that merges them notes an overridden
-   setting of a host, the administrator or the witness in the catalog, for ``pairvol health``.
+   setting of a host or of the witness in the catalog, for ``pairvol health``.
 3. A merge never revives a removed host or mapping, or a replaced secret.
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
@@ -37,7 +37,7 @@ MAX_HISTORY = 1024
 
 _HOST_SETTINGS = tuple(name for name in Host.__struct_fields__ if name != "mappings")
 _SCHEDULE_SETTINGS = SnapshotSchedule.__struct_fields__
-_TABLES = {"size": "sizes", "overridden": "overridden", "backup": "backups"}
+_TABLES = {"overridden": "overridden", "backup": "backups"}
 """The fields of the catalog in which each item is one fact, by the first part of its path."""
 _Path = tuple[str, ...]
 """The name of a fact. Its first two parts name the entry of the catalog to which it belongs. No part has a space."""
@@ -97,10 +97,6 @@ class CatalogVersion(Stored, frozen=True, dict=True):
     def find_origin(self, volume: str) -> Change | None:
         """Return the change that added ``volume``, which distinguishes it from earlier volumes of that name."""
         return self.stamps.get(f"volume {volume}")
-
-    def find_setting_change(self, name: str) -> Change:
-        """Return the change that wrote the field ``name`` of the catalog, which is not None."""
-        return self.stamps[f"setting {name}"]
 
     def commit(self, catalog: Catalog, nonce: str, now: float = 0.0) -> "CatalogVersion":
         """Return the next version, which has ``catalog``. ``nonce`` must be random, and ``now`` is the Unix time."""
@@ -166,7 +162,7 @@ class _Fact(NamedTuple):
 
 def _keeps_larger_value(path: _Path) -> bool:
     """Return True if the smaller of two concurrent values would take data away."""
-    return path[0] == "size" or (path[0], path[2:]) == ("schedule", ("keep",))
+    return (path[0], *path[2:]) in (("volume", "size"), ("schedule", "keep"))
 
 
 def _describe_fact(path: _Path, value: object) -> str:
@@ -180,16 +176,17 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
     """Yield the path and the value of each fact. A fact that states only the existence of something never changes."""
     for name, entry in catalog.volumes.items():
         yield ("volume", name), True
-        yield ("volume", name, "entry"), entry
+        # The size is a fact of its own, so that a growth at one site cannot override a removal at the other.
+        yield ("volume", name, "entry"), entry.with_size(0)
+        yield ("volume", name, "size"), entry.settings.size_bytes
     for kind, table in _TABLES.items():
         yield from (((kind, name), value) for name, value in getattr(catalog, table).items())
     for name, schedule in catalog.schedules.items():
         yield from ((("schedule", name, setting), getattr(schedule, setting)) for setting in _SCHEDULE_SETTINGS)
     for name, sites in catalog.kept.items():
         yield from ((("kept", name, site), True) for site in sites)
-    for name in ("admin", "witness"):
-        if (value := getattr(catalog, name)) is not None:
-            yield ("setting", name), value
+    if catalog.witness is not None:
+        yield ("setting", "witness"), catalog.witness
     for name, host in catalog.hosts.items():
         yield ("host", name), True
         yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
@@ -209,8 +206,8 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             catalog.schedules[name] = SnapshotSchedule(**{setting: value for (setting,), value in values.items()})
         elif kind == "kept":
             catalog.kept[name] = tuple(site for (site,) in values)
-        elif kind == "volume" and len(values) == 2:
-            catalog.volumes[name] = values["entry",]
+        elif kind == "volume" and len(values) == 3:
+            catalog.volumes[name] = values["entry",].with_size(values["size",])
         elif kind == "host" and () in values and all((setting,) in values for setting in _HOST_SETTINGS):
             mappings = frozenset(VolumeMapping(*path) for path in values if len(path) == 2)
             catalog.hosts[name] = Host(mappings, **{setting: values[setting,] for setting in _HOST_SETTINGS})

@@ -1,4 +1,4 @@
-"""The declarations of ``reload``, ``config show``, ``site set --portal`` and ``health``."""
+"""The declarations of ``reload``, ``config show``, ``site set`` and ``health``."""
 
 from storage_model.formats import Message
 from storage_model.health.report import Health
@@ -14,24 +14,53 @@ class ReloadResult(Message, frozen=True):
 
 
 class PortalSetRequest(Request, frozen=True):
-    """All portals of the group ``tag``, or of the array's only group, each as ``ADDRESS[:PORT]``."""
+    """All portals of the site, each as ``ADDRESS[:PORT]``."""
 
     addresses: tuple[str, ...]
-    tag: int | None = None
     site: str | None = None
     """The site that the operator means, which must be the one that runs the command."""
 
 
 class PortalSetResult(Message, frozen=True):
-    """The group's portals, and those that it no longer has, each as ``ADDRESS:PORT``."""
+    """The site's portals, and those that it no longer has, each as ``ADDRESS:PORT``."""
 
     site: str
-    tag: int
     portals: tuple[str, ...]
     removed: tuple[str, ...]
+
+
+class WebSetRequest(Request, frozen=True):
+    """The web UI's ``HOST:PORT``, or None to stop it. ``site`` is as in ``PortalSetRequest``."""
+
+    address: str | None = None
+    site: str | None = None
+
+
+class WebSetResult(Message, frozen=True):
+    """The URL of the web UI, and the file with its password. Each is None if there is none."""
+
+    site: str
+    url: str | None
+    password_file: str | None
+
+
+class StoreSetRequest(Request, frozen=True):
+    """The absolute path of a directory, or ``rbd:POOL``. ``site`` is as in ``PortalSetRequest``."""
+
+    store: str
+    ceph_conf: str | None = None
+    ceph_user: str | None = None
+    site: str | None = None
+
+
+class StoreSetResult(Message, frozen=True):
+    site: str
+    store: str
 
 
 RELOAD = CommandSpec("config reload", Request, ReloadResult)
 CONFIG_SHOW = CommandSpec("config show", Request, JsonObject, is_read_only=True)
 HEALTH = CommandSpec("health", Request, Health, is_read_only=True)
 PORTAL_SET = CommandSpec("site set --portal", PortalSetRequest, PortalSetResult)
+WEB_SET = CommandSpec("site set --http", WebSetRequest, WebSetResult)
+STORE_SET = CommandSpec("site set --store", StoreSetRequest, StoreSetResult, local_only=True)

@@ -1,7 +1,6 @@
 """The declarations of ``site list --credentials``, ``site rekey`` and ``site revoke``."""
 
 from enum import StrEnum
-from typing import Literal
 
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
@@ -44,17 +43,11 @@ class GrantListResult(Message, frozen=True):
     missing_site: str | None
 
 
-class GrantRotateRequest(Request, frozen=True):
-    name: Literal["admin", "web"]
-
-
 class GrantRotateResult(Message, frozen=True):
-    """The sites that have the new secret, and this site's file with it."""
+    """The file at ``site`` that has the web UI's new password."""
 
-    sites: tuple[str, ...]
+    site: str
     file: str
-    absent_site: str | None = None
-    """The peer, if it gets the new secret only when it connects."""
 
 
 class GrantRevokeRequest(Request, frozen=True):
@@ -71,5 +64,5 @@ class GrantRevokeResult(Message, frozen=True):
 
 
 GRANT_LIST = CommandSpec("site list --credentials", Request, GrantListResult, is_read_only=True)
-GRANT_ROTATE = CommandSpec("site rekey", GrantRotateRequest, GrantRotateResult, local_only=True)
+GRANT_ROTATE = CommandSpec("site rekey web", Request, GrantRotateResult)
 GRANT_REVOKE = CommandSpec("site revoke", GrantRevokeRequest, GrantRevokeResult)

@@ -48,6 +48,8 @@ class ListedSite(Message, frozen=True):
     link_address: str = ""
     target: str = ""
     portals: tuple[str, ...] = ()
+    store: str = ""
+    """The default place for the stores of new volumes."""
 
 
 class SiteListResult(Message, frozen=True):

@@ -2,8 +2,6 @@
 
 from typing import Literal, TypeAlias
 
-from msgspec import field
-
 from storage_model.formats import Message
 from storage_model.management.catalog import Mode
 from storage_model.management.command import CommandSpec, Request
@@ -22,15 +20,18 @@ class VolumeAddRequest(Request, frozen=True):
     fence: Fence | None = None
     lun: int | None = None
     block: int | str = 512
-    """The text of ``--block``. The number 512 stands for an omitted option, which a device profile may replace."""
+    physical: int | str | None = None
+    """Like ``block``, a number of bytes or the text of the option."""
     full: bool = False
     quorum: bool = False
     file: str | None = None
-    peer_file: str | None = None
+    nbd: str | None = None
+    rbd: str | None = None
+    ceph_conf: str | None = None
+    ceph_user: str | None = None
+    write_protected: bool = False
     wwid: str | None = None
     """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
-    options: dict[str, str | bool] = field(default_factory=dict)
-    """Further keys of ``[[volumes]]``, such as ``nbd`` or ``encrypted``, with the values of the command line."""
     image: str | None = None
     """A raw, qcow2 or VMDK file, whose data is copied to the new volume."""
 
@@ -102,12 +103,11 @@ class VolumeRemoveRequest(Request, frozen=True):
 
 
 class RemovedStore(Message, frozen=True):
-    """The store of one site. ``defined_in`` is the file of a hand-written volume, which is unpaired but served."""
+    """The store of one site."""
 
     site: str
     file: str
     is_erased: bool
-    defined_in: str | None
 
 
 class VolumeRemoveResult(Message, frozen=True):

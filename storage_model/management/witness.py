@@ -10,7 +10,7 @@ from storage_model.management.command import CommandSpec, Request
 class WitnessSettings(Request, frozen=True):
     """The URLs of an etcd cluster, and the contents of the files with its credentials.
 
-    With ``keep_credentials``, each site keeps its current setting for each field that is None.
+    With ``keep_credentials``, each field that is None keeps its current value.
     """
 
     endpoints: tuple[str, ...]
@@ -24,9 +24,9 @@ class WitnessSettings(Request, frozen=True):
     def applied_to(self, previous: "WitnessSettings | None") -> "WitnessSettings":
         """Return these settings with the credentials that they keep from ``previous``."""
         if previous is None or not self.keep_credentials:
-            return self
+            return replace(self, keep_credentials=False)
         given = {name: value for name, value in asdict(self).items() if value is not None}
-        return replace(replace(previous, **given), keep_credentials=previous.keep_credentials)
+        return replace(replace(previous, **given), keep_credentials=False)
 
     def __repr__(self) -> str:
         # Health and the log show this, so it has no secret, not even one in a URL.

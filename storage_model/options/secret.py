@@ -43,7 +43,7 @@ class Secret:
 
 @dataclass(frozen=True, slots=True)
 class SecretSource:
-    """The file or environment variable that holds a secret.
+    """The file or environment variable that holds a secret, or else its ``value``.
 
     ``key_label`` is the configuration key or command-line option that names the file or variable. Error messages show
     the label, then ``separator``, then the name. That gives ``KEY: FILE`` for a key, and the typed form for an option.
@@ -53,10 +53,13 @@ class SecretSource:
     variable: str | None = None
     key_label: str = field(default="", compare=False)
     separator: str = field(default=": ", compare=False)
+    value: Secret | None = None
 
     @property
     def location(self) -> str:
         """The key label and the file or variable name, as a prefix for error messages."""
+        if self.value is not None:
+            return self.key_label
         return f"{self.key_label}{self.separator}{self.file if self.variable is None else self.variable}"
 
 

@@ -12,6 +12,9 @@ ISCSI_SOCKET = "iscsi.sock"
 SYSTEM_STATE_DIR = Path("/var/lib/pairvol")
 LOCK_FILE = "lock"
 """The file that an array locks, because NFS cannot lock directories. It names the configuration file, if any."""
+SECRETS_DIRECTORY = "secrets"
+SITE_RECORD_FILE = "site.json"
+"""The site record, in the directory of secrets, because it has the private key of the link."""
 WITNESS_IDENTITY_FILE = "identity.pem"
 
 
@@ -32,7 +35,12 @@ def default_witness_dir() -> Path:
 
 
 def is_witness_dir(path: Path) -> bool:
-    return os.path.exists(path / "secrets" / WITNESS_IDENTITY_FILE)
+    return os.path.exists(path / SECRETS_DIRECTORY / WITNESS_IDENTITY_FILE)
+
+
+def has_site_record(path: Path) -> bool:
+    """Return True if ``init``, ``join`` or ``volume add`` has stored settings in the state directory ``path``."""
+    return os.path.exists(path / SECRETS_DIRECTORY / SITE_RECORD_FILE)
 
 
 @contextmanager

@@ -21,7 +21,9 @@ _MAX_PRIVATE_KEY_BYTES = 64 << 10
 
 def read_secret(source: SecretSource, what: str = "CHAP secret", minimum: int = MIN_SECRET_BYTES) -> Secret:
     """Read a secret of at least ``minimum`` bytes. Raises UserError, which calls the secret ``what``."""
-    if source.variable is None:
+    if source.value is not None:
+        value = source.value.value
+    elif source.variable is None:
         value = read_secret_file(source, MAX_SECRET_BYTES + 3)  # CR LF, plus one byte to detect excess length
     elif (found := os.environb.get(os.fsencode(source.variable))) is not None:
         value = found

@@ -444,6 +444,7 @@ class HealthMonitor:
             can_continue_restore=restore is None or not restore.is_restore_failed,
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
             backup=config.backup or "",
+            is_managed=config.is_managed,
             missing_backup=self._find_missing_backup(config, control),
             quorum_hosts=self._list_quorum_hosts(config.lun) if is_won_by_claim else (),
             has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),

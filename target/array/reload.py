@@ -11,26 +11,25 @@ If its store was missing, the array starts that reload by itself when the store 
 from __future__ import annotations
 
 import asyncio
-import copy
-import json
 import logging
-import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
+from storage_model.management.catalog import Catalog
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
-from target.configuration.config import ArrayConfig, config_document
+from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, changed_secrets, load_secrets, load_witness
-from target.configuration.lun_history import update_history
+from target.configuration.derivation import Sources
+from target.configuration.lun_history import LunHistory, update_history
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.reload import (
@@ -43,13 +42,14 @@ from target.configuration.reload import (
     volume_changes,
 )
 from target.configuration.schema import Document
+from target.configuration.site_record import SiteRecord
 from target.configuration.volume_files import keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
 from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
-from target.state.drop_in_store import SECRETS_DIRECTORY, DropInChanges, DropInStore
+from target.state.site_files import SiteFiles
 from target.volumes.path_errors import StoreMissing
 
 if TYPE_CHECKING:
@@ -64,65 +64,66 @@ MISSING_STORE_POLL_SECONDS = 2.0
 MISSING_STORE_RETRY_SECONDS = 60.0  # after a reload for a returned store has failed
 
 
-ConfigBuilder = Callable[[Document, Mapping[str, Document]], ArrayConfig]
-"""A function that merges the parsed configuration file, the drop-ins and the options. Raises UserError."""
+ConfigBuilder = Callable[[Sources], ArrayConfig]
+"""A function that derives the configuration, and applies the command-line options. Blocks; raises UserError."""
+RecordChange = Callable[[SiteRecord], SiteRecord]
 Preparation = Callable[[ArrayConfig], Awaitable[None]]
-
-
-class DropIns:
-    """The drop-ins and generated secrets of a running array. Their I/O runs on a thread, and raises UserError.
-
-    ``documents`` has the drop-ins of the latest start or reload, by name.
-    """
-
-    def __init__(self, store: DropInStore, threads: WorkerThreads) -> None:
-        self.store = store
-        self.documents = store.read_all()
-        self._threads = threads
-
-    def read(self, name: str) -> Document | None:
-        """Return a copy of the drop-in ``name``, or None if it does not exist."""
-        return copy.deepcopy(self.documents.get(name))
-
-    async def write_secret(self, name: str, data: bytes | None) -> str:
-        """Write the secret file ``name``, or remove it if ``data`` is None. Return its path for use in a drop-in."""
-        return await self._threads.run(partial(self.store.write_secret, name, data))
-
-    async def write_device_profile(self, name: str, profile: Document | None) -> str:
-        """Write the device profile of the drop-in ``name``, or remove it. Return its path for use in the drop-in."""
-        return await self._threads.run(partial(self.store.write_device_profile, name, profile))
+Follower = Callable[[ArrayConfig], Awaitable[None]]
+"""A function that makes a service match a configuration, and raises UserError if it cannot."""
 
 
 class Reloader:
-    """The only path for changes of the configuration: SIGHUP and the management commands call :meth:`apply`.
+    """The only path for changes of the configuration, which SIGHUP, the commands and the reconciler all use.
 
     It runs one reload at a time. ``config`` is the latest accepted configuration, which includes offline volumes.
-    ``read_file`` returns the parsed configuration file. Only :meth:`reload` reads the files again, so that no command
-    applies an operator's unfinished edit.
+    ``read_file`` returns the parsed configuration file. Only :meth:`reload` reads that again, so that no command
+    applies an operator's unfinished edit. The constructor blocks, and raises UserError.
     """
 
     def __init__(self, array: Array, build_config: ConfigBuilder, read_file: Callable[[], Document] = dict) -> None:
         self._array = array
         self._build_config = build_config
         self._read_file = read_file
-        self._file = read_file()
         self._lock = asyncio.Lock()
         self._threads = WorkerThreads(1, "pairvol-config")
+        self._followers: list[Follower] = []
         self._config = array.config
-        state_dir = array.config.state_dir
-        self._drop_ins = None if state_dir is None else DropIns(DropInStore(Path(state_dir)), self._threads)
-        self.lun_history = () if self._drop_ins is None else self._drop_ins.store.read_lun_history()
+        self._files: SiteFiles | None = None
+        self.sources = Sources(read_file())
+        """The inputs of the configuration in effect. The stored catalog may be newer."""
+        self.lun_history: LunHistory = ()
+        if array.config.state_dir is not None:
+            self._files = SiteFiles(Path(array.config.state_dir))
+            self.sources = Sources(self.sources.file, self._files.load_record(), self._files.load_catalog().catalog)
+            self.lun_history = self._files.read_lun_history()
 
     @property
     def config(self) -> ArrayConfig:
         return replace(self._config, iqn=self._array.config.iqn, serial=self._array.config.serial)
 
     @property
-    def drop_ins(self) -> DropIns:
-        """The array's drop-ins. Raises UserError if it has no state directory."""
-        if self._drop_ins is None:
+    def record(self) -> SiteRecord:
+        return self.sources.record
+
+    @property
+    def files(self) -> SiteFiles:
+        """The array's generated files. Raises UserError if it has no state directory."""
+        if self._files is None:
             raise UserError("this command needs a state directory", fix="restart the array with --state-dir DIR")
-        return self._drop_ins
+        return self._files
+
+    async def write_secret(self, name: str, data: bytes | None) -> None:
+        """Write the secret file ``name``, or remove it if ``data`` is None. Raises UserError."""
+        await self._threads.run(partial(self.files.write_secret, name, data))
+
+    @contextmanager
+    def following(self, follower: Follower) -> Iterator[None]:
+        """Include a service in each reload during the block. If it refuses the configuration, the reload fails."""
+        self._followers.append(follower)
+        try:
+            yield
+        finally:
+            self._followers.remove(follower)
 
     def close(self) -> None:
         """End the thread, without waiting for a file access that hangs."""
@@ -151,7 +152,7 @@ class Reloader:
             is_back = [await self._array.storage.served_files.is_in_place(volume) for volume in missing]
             try:
                 if any(is_back) and missing == self._list_missing_volumes():
-                    await self.apply({})
+                    await self.reapply()
             except UserError as error:
                 log.error("a missing disk is back, but its volume stays offline: %s", error)
                 await asyncio.sleep(MISSING_STORE_RETRY_SECONDS)
@@ -161,29 +162,46 @@ class Reloader:
         return [volume for volume, cause in causes.items() if isinstance(cause.error, StoreMissing)]
 
     async def reload(self, prepare: Preparation | None = None) -> list[str]:
-        """Read the configuration again, and return the result of :meth:`apply`. Logs and raises UserError."""
+        """Read the hand-written file again, and return one line for each change. Logs and raises UserError."""
         try:
-            return await self.apply({}, prepare, should_reread=True)
+            return await self._apply(lambda sources: replace(sources, file=self._read_file()), prepare, is_reload=True)
         except UserError as error:
             log.error("%s", error)
             raise
 
-    async def apply(
-        self, changes: DropInChanges, prepare: Preparation | None = None, *, should_reread: bool = False
-    ) -> list[str]:
-        """Make ``changes`` to the drop-ins and reload. Return one line for each setting that has changed.
+    async def reapply(self, prepare: Preparation | None = None) -> list[str]:
+        """Like :meth:`reload`, but read only the secret files again, and examine the backing stores."""
+        return await self._apply(lambda sources: sources, prepare, is_reload=prepare is None)
 
-        The drop-ins are written before they take effect, so a restart after a crash completes the change. If the reload
-        fails, they are restored. ``prepare`` receives the validated configuration before either. Raises UserError.
+    async def change_record(self, change: RecordChange, prepare: Preparation | None = None) -> None:
+        """Replace the site record with the result of ``change``, which runs on a thread, and reload.
+
+        The record is written before it takes effect, so a restart after a crash completes the change. If the reload
+        fails, it is restored. ``prepare`` receives the validated configuration before either. Raises UserError.
         """
+        _ = self.files  # which must exist
+        await self._apply(lambda sources: replace(sources, record=change(sources.record)), prepare)
+
+    async def change_catalog(self, change: Callable[[Catalog], Catalog]) -> None:
+        """Put a part of the stored catalog into effect. ``change`` adds it to the one in effect. Raises UserError."""
+        await self._apply(lambda sources: replace(sources, catalog=change(sources.catalog)), None)
+
+    async def preview(self, change: RecordChange) -> ArrayConfig:
+        """Return the configuration that :meth:`change_record` would apply. Raises UserError if it is invalid."""
+        sources = replace(self.sources, record=change(self.record))
+        return await self._threads.run(partial(self._build_config, sources))
+
+    async def _apply(
+        self, change: Callable[[Sources], Sources], prepare: Preparation | None, *, is_reload: bool = False
+    ) -> list[str]:
         async with self._lock:
             before, digests = self.config, self._array.secrets.digests
             was_offline = self._array.volumes.offline.volume_names
             try:
-                await self._apply(changes, prepare, should_reread=should_reread)
+                await self._replace_sources(await self._threads.run(partial(change, self.sources)), prepare)
             except (UserError, VolumeError, OSError) as error:
                 cause, context = UserError.of(error), "configuration not reloaded (the old one remains in effect)"
-                raise cause if changes else cause.within(context) from None
+                raise cause.within(context) if is_reload else cause from None
             except Exception as error:  # a bug in the reload must not stop the array
                 log.debug("reload", exc_info=error)
                 failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
@@ -197,59 +215,54 @@ class Reloader:
             log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
             return lines
 
-    async def remove_unused_secrets(self, names: re.Pattern[str]) -> None:
-        """Delete the secret files whose names match, unless the configuration in effect or a drop-in refers to them."""
-        store = self.drop_ins.store
-        in_use = json.dumps([config_document(self._array.config), await self._threads.run(store.read_all)])
-        for path in await self._threads.run(lambda: list((store.state_dir / SECRETS_DIRECTORY).glob("*"))):
-            if names.fullmatch(path.name) and f'/{path.name}"' not in in_use:
-                await self.drop_ins.write_secret(path.name, None)
-
-    async def _apply(self, changes: DropInChanges, prepare: Preparation | None, *, should_reread: bool) -> None:
-        drop_ins = self.drop_ins if changes else self._drop_ins
-        file, old = self._file, {} if drop_ins is None else drop_ins.documents
-        if should_reread:
-            file = await self._threads.run(self._read_file)
-            old = {} if drop_ins is None else await self._threads.run(drop_ins.store.read_all)
-        new = {name: document for name, document in {**old, **changes}.items() if document is not None}
-        config = await self._threads.run(partial(self._build_config, file, new))
+    async def _replace_sources(self, new: Sources, prepare: Preparation | None) -> None:
+        old = self.sources
+        config = await self._threads.run(partial(self._build_config, new))
         if prepare is not None:
             await prepare(config)
         sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
-        without_moved = omit_moved_volumes(self._array.config, config) if changes else config
+        without_moved = config if new.record == old.record else omit_moved_volumes(self._array.config, config)
         try:
-            await self._write(changes)
+            await self._save_record(new.record, old.record)
+            await self._notify_followers(config)
             if without_moved is not config:
                 await _reload_array(self._array, without_moved)
             await _reload_array(self._array, config)
         except Exception:
-            # A volume that has grown keeps its drop-in, because it could not be opened again with the old size.
-            volumes = self._array.volumes.items()
-            grown = {f"volume-{name}" for name, each in volumes if each.size_bytes > sizes.get(name, each.size_bytes)}
-            await self._write({name: old.get(name) for name in reversed(list(changes)) if name not in grown})
-            if drop_ins is not None:
-                drop_ins.documents |= {name: new[name] for name in grown if name in new}
+            self.sources = replace(old, record=self._keep_grown_volumes(old.record, new.record, sizes))
+            await self._save_record(self.record, new.record)
+            await self._notify_followers(self._config)
             if without_moved is not config:
                 await _reload_array(self._array, self._config)
             raise
-        if drop_ins is not None:
-            drop_ins.documents = new
-        self._config, self._file = config, file
+        self.sources = new
+        self._config = config
         await self.record_luns()
+
+    def _keep_grown_volumes(self, old: SiteRecord, new: SiteRecord, sizes: Mapping[str, int]) -> SiteRecord:
+        """Return ``old`` with the volumes that have outgrown ``sizes``, because they cannot open with those again."""
+        for name, volume in self._array.volumes.items():
+            if name in new.volumes and volume.size_bytes > sizes.get(name, volume.size_bytes):
+                old = old.with_volume(name, new.volumes[name])
+        return old
+
+    async def _save_record(self, record: SiteRecord, previous: SiteRecord) -> None:
+        if record != previous:
+            await self._threads.run(partial(self.files.save_record, record))
+
+    async def _notify_followers(self, config: ArrayConfig) -> None:
+        for follow in list(self._followers):
+            await follow(config)
 
     async def record_luns(self) -> None:
         """Persist the LUNs of the configuration in effect, so that a later edit does not renumber them."""
         history = update_history(self.lun_history, self._config.volumes)
-        if self._drop_ins is not None and history != self.lun_history:
+        if self._files is not None and history != self.lun_history:
             try:
-                await self._threads.run(partial(self._drop_ins.store.write_lun_history, history))
+                await self._threads.run(partial(self._files.write_lun_history, history))
                 self.lun_history = history
             except UserError as error:
                 log.warning("%s; volumes without a lun key may be renumbered when an earlier one is removed", error)
-
-    async def _write(self, changes: DropInChanges) -> None:
-        if changes:
-            await self._threads.run(partial(self.drop_ins.store.write, changes))
 
 
 async def _reload_array(array: Array, config: ArrayConfig) -> None:

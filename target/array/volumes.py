@@ -433,7 +433,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 )
                 return
 
-    def explain_login_keys(self, volume: VolumeConfig) -> str:
+    def _explain_login_keys(self, volume: VolumeConfig) -> str:
         """Return a warning if the login keys of a volume's profile are not in effect or affect plain volumes, or ""."""
         if volume.device_profile is None or volume.device_profile.login == LoginConfig():
             return ""
@@ -448,7 +448,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     def _show_to_hosts(self, volume: ServedVolume) -> None:
         if volume.config.emulate is not None:
             self._warn_of_shared_wwid(volume)
-            if warning := self.explain_login_keys(volume.config):
+            if warning := self._explain_login_keys(volume.config):
                 profile_log.warning("volume %s: %s", volume.name, warning)
         self.units[volume.config.lun] = volume.unit
         volume.prepare_for_hosts()

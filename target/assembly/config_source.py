@@ -1,8 +1,8 @@
-"""The sources of an array's configuration: a file or volume options, the drop-ins, and overrides. [IO]"""
+"""The sources of an array's configuration: a file or volume options, the state directory, and overrides. [IO]"""
 
 import argparse
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -11,15 +11,15 @@ from typing import Self
 
 from storage_model.errors import UserError
 from storage_model.process.locations import default_state_dir, is_witness_dir
-from target.configuration.config import ArrayConfig, assign_default_files, parse_document, parse_toml
+from target.configuration.config import ArrayConfig, assign_default_files, parse_toml, read_document
+from target.configuration.derivation import Sources, derive_config
 from target.configuration.device_profiles.files import attach_device_profile
-from target.configuration.drop_ins import label_drop_in_keys, merge_drop_ins
-from target.configuration.lun_history import assign_numbers
+from target.configuration.lun_history import LunRecord, assign_numbers
 from target.configuration.options import apply_options
 from target.configuration.schema import Document, write_table
 from target.configuration.volume_files import load_volume_option
-from target.state.drop_in_store import DropInStore
 from target.state.metadata_store import check_state_format
+from target.state.site_files import SiteFiles
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +33,7 @@ class ConfigSource:
     omits_file_rules: bool = False
     """True if ``override`` replaces the access rules of the file."""
     override: Callable[[ArrayConfig], ArrayConfig] = lambda config: config
-    """A function that applies the settings that take precedence over all files. It may raise UserError."""
+    """A function that applies the settings that take precedence over all others. It may raise UserError."""
 
     @classmethod
     def from_options(cls, options: argparse.Namespace) -> Self:
@@ -50,52 +50,21 @@ class ConfigSource:
             override=partial(apply_options, options=vars(options)),
         )
 
-    def build(self, file: Document | None = None, drop_ins: Mapping[str, Document] | None = None) -> ArrayConfig:
-        """Return the configuration, with ``drop_ins`` merged over ``file``. By default, both are read.
-
-        Raises UserError.
-        """
-        document = self.read_file() if file is None else deepcopy(file)
-        return self.override(self._merge_files(document, drop_ins))
-
-    def _merge_files(self, document: Document, drop_ins: Mapping[str, Document] | None) -> ArrayConfig:
-        """Parse the drop-ins merged over ``--config`` or ``--volume``."""
-        state_dir = self._find_state_dir(document)
-        if drop_ins is None and state_dir is not None:
-            check_state_format(Path(state_dir))
-            drop_ins = DropInStore(Path(state_dir)).read_all()
-        drop_ins = drop_ins or {}
-        source = self.config_file or f"{state_dir}/config.d"
-        if self.volumes:
-            config = self._parse_volumes(state_dir)
-            if not drop_ins:
-                return config
-            document["volumes"] = [write_table(volume) for volume in config.volumes]
-        elif not (self.config_file or drop_ins):  # a blank array would report that it is healthy
-            if state_dir and is_witness_dir(Path(state_dir)):
-                raise UserError(
-                    f"{state_dir} belongs to a witness", fix=f"start it with pairvol witness serve -a {state_dir}"
-                )
-            raise UserError(
-                f"nothing to serve: give --volume SIZE or --config FILE, or set up {state_dir} with pairvol init or"
-                " pairvol join (see --help)"
-            )
-        if self.omits_file_rules:
-            document.pop("access", None)
-        if state_dir is not None and isinstance(document.get("array"), dict):
-            document["array"]["state_dir"] = state_dir = os.path.abspath(state_dir)
-            document = merge_drop_ins(document, drop_ins, state_dir)
-            history = DropInStore(Path(state_dir)).read_lun_history()
-            document["volumes"] = assign_numbers(document.get("volumes", []), history)
-        credentials = os.environ.get("CREDENTIALS_DIRECTORY")
-        labels = label_drop_in_keys(drop_ins, state_dir or "")
-        config = parse_document(document, source, os.path.abspath(credentials) if credentials else None, labels)
-        return replace(config, volumes=tuple(map(attach_device_profile, config.volumes)))
+    def build(self, sources: Sources | None = None) -> ArrayConfig:
+        """Return the configuration of ``sources``, which by default are read. Raises UserError."""
+        sources = sources or self._read_sources()
+        state_dir = self._find_state_dir(sources.file)
+        if self.volumes and state_dir is None:
+            return self.override(self._parse_volumes(None))
+        written = self._parse_file(sources, state_dir)
+        config = derive_config(written, sources.record, sources.catalog)
+        config.check()
+        return self.override(config)
 
     def read_file(self) -> Document:
         """Return the parsed ``config_file``, or an empty configuration. Raises UserError."""
         if not (name := self.config_file):
-            return {"array": {}}
+            return {}
         try:
             return parse_toml(Path(name).read_text(encoding="utf-8"), name)
         except (OSError, UnicodeDecodeError) as error:
@@ -103,6 +72,36 @@ class ConfigSource:
             raise UserError(
                 f"{name}: {reason}", fix="give --config a TOML file, as pairvol config example prints"
             ) from None
+
+    def _read_sources(self) -> Sources:
+        file = self.read_file()
+        if (state_dir := self._find_state_dir(file)) is None:
+            return Sources(file)
+        check_state_format(Path(state_dir))
+        files = SiteFiles(Path(state_dir))
+        sources = Sources(file, files.load_record(), files.load_catalog().catalog)
+        if not (self.config_file or self.volumes or sources.record.setup or sources.record.volumes):
+            raise _explain_blank_array(state_dir)  # it would report that it is healthy
+        return sources
+
+    def _parse_file(self, sources: Sources, state_dir: str | None) -> ArrayConfig:
+        """Return the hand-written part of the configuration: ``--config``, or else ``--volume``."""
+        document = deepcopy(sources.file)
+        if self.volumes:
+            document["volumes"] = [write_table(volume) for volume in self._parse_volumes(state_dir).volumes]
+        if self.omits_file_rules:
+            document.pop("access", None)
+        if state_dir is not None and isinstance(document.setdefault("array", {}), dict):
+            document["array"]["state_dir"] = os.path.abspath(state_dir)
+            managed = [
+                LunRecord(name, each.settings.lun, each.ldev, None) for name, each in sources.record.volumes.items()
+            ]
+            history = (*SiteFiles(Path(state_dir)).read_lun_history(), *managed)
+            document["volumes"] = assign_numbers(document.get("volumes", []), history)
+        credentials = os.environ.get("CREDENTIALS_DIRECTORY")
+        source = self.config_file or ("command line" if self.volumes else str(state_dir))
+        config = read_document(document, source, os.path.abspath(credentials) if credentials else None)
+        return replace(config, volumes=tuple(map(attach_device_profile, config.volumes)))
 
     def _find_state_dir(self, document: Document) -> str | None:
         if self.state_dir or self.volumes:
@@ -122,3 +121,12 @@ class ConfigSource:
                 raise UserError(f"--volume: name={volume.name} is used twice", fix="give each volume its own name")
             names.add(volume.name)
         return assign_default_files(ArrayConfig(state_dir=state_dir, volumes=volumes))
+
+
+def _explain_blank_array(state_dir: str) -> UserError:
+    if is_witness_dir(Path(state_dir)):
+        return UserError(f"{state_dir} belongs to a witness", fix=f"start it with pairvol witness serve -a {state_dir}")
+    return UserError(
+        f"nothing to serve: give --volume SIZE or --config FILE, or set up {state_dir} with pairvol init or"
+        " pairvol join (see --help)"
+    )

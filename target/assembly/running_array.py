@@ -9,7 +9,6 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
 from importlib import import_module
 
 from storage_model import checksum
@@ -19,10 +18,8 @@ from target.array.fault_control.control import Testbed
 from target.array.reload import Reloader
 from target.assembly.config_source import ConfigSource
 from target.configuration.config import ArrayConfig
-from target.configuration.monitoring import WebConfig
-from target.management.commands.monitoring import fetch_peer_report
-from target.management.execution.context import Context
 from target.management.services.command_service import ManagementService
+from target.management.services.web_ui import serving_web_ui
 from target.runtime.background_tasks import RunningTasks
 
 DEFERRED_MODULES = (
@@ -93,7 +90,7 @@ async def running_array(
         if management.scheduler is not None:
             await management.scheduler.start()
         await services.enter_async_context(_serve_joins(management, config))
-        await services.enter_async_context(_serve_web_ui(management.new_context("the web UI"), config.web))
+        await services.enter_async_context(serving_web_ui(management.new_context("the web UI")))
         yield running
 
 
@@ -105,7 +102,7 @@ def _open(source: ConfigSource, config: ArrayConfig) -> RunningArray:
 def _open_on_testbed(source: ConfigSource, config: ArrayConfig, testbed: Testbed) -> RunningArray:
     """Open an array with the testbed's faults. Restarts and reloads keep the volumes as the test has changed them."""
     array = Array.open(testbed.amend(config), testbed.faults, testbed.checks)
-    reloader = Reloader(array, lambda file, drop_ins: testbed.amend(source.build(file, drop_ins)), source.read_file)
+    reloader = Reloader(array, lambda sources: testbed.amend(source.build(sources)), source.read_file)
     testbed.attach(array, reloader)
     return RunningArray(array, reloader)
 
@@ -140,19 +137,3 @@ async def _serve_joins(management: ManagementService, config: ArrayConfig) -> As
         yield
     finally:
         await joins.stop()
-
-
-@asynccontextmanager
-async def _serve_web_ui(context: Context, config: WebConfig | None) -> AsyncIterator[None]:
-    """Serve the web UI, if it is configured, until the block ends. Raises UserError."""
-    if config is None:
-        yield
-        return
-    from target.management.services.web.server import WebServer  # imported lazily: aiohttp is slow to import
-
-    server = WebServer(context.array, config.peer_url, partial(fetch_peer_report, context))
-    try:
-        log.info("web UI: listening at %s", await server.start(config.address))
-        yield
-    finally:
-        await server.stop()

@@ -33,6 +33,7 @@ from storage_model.process.locations import (
     LOCK_FILE,
     SYSTEM_STATE_DIR,
     default_state_dir,
+    has_site_record,
     is_witness_dir,
 )
 from storage_model.protocol.management import SESSION_HEADER
@@ -104,7 +105,7 @@ def select_array(args: argparse.Namespace) -> str:
         return array
     if os.environ.get("PAIRVOL_PROFILE"):
         return FROM_PROFILE
-    if "PAIRVOL_STATE_DIR" in os.environ or os.path.exists(default_state_dir() / "config.d"):
+    if "PAIRVOL_STATE_DIR" in os.environ or has_site_record(default_state_dir()):
         return str(default_state_dir())
     if os.path.exists(find_profile()):
         return FROM_PROFILE
@@ -256,7 +257,7 @@ def _not_running(state_dir: str) -> UserError:
             f"{state_dir} is the state directory of a witness",
             fix="give -a that of a site; pairvol health there reports on the witness",
         )
-    if not any(os.path.exists(Path(state_dir, name)) for name in (LOCK_FILE, "config.d")):
+    if not (os.path.exists(Path(state_dir, LOCK_FILE)) or has_site_record(Path(state_dir))):
         fix = f"give -a the state directory of a site, or start {_format_start(state_dir)} --volume SIZE"
         return CannotConnect(f"no array is running on {state_dir}", fix=fix)
     return CannotConnect(f"no array is running on {state_dir}", fix=f"start {_format_start(state_dir)}")

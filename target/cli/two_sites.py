@@ -17,7 +17,7 @@ from target.configuration.access import AccessConfig, check_luns
 from target.configuration.config import ArrayConfig
 from target.configuration.options import apply_options, parse_access_option, parse_volume_option
 from target.configuration.portals import all_portal_groups
-from target.configuration.schema import parse_address
+from target.configuration.schema import Origin, parse_address
 from target.embedded.faults import UnusedFaultWarning
 from target.embedded.http_sites import SiteResources
 from target.embedded.sites import ArrayPair, StretchedPair, TwoSites
@@ -76,7 +76,7 @@ def _parse_access(options: argparse.Namespace) -> list[AccessConfig]:
     """Return the rules of ``--access`` as if they came from a file, because ``host add`` refuses to extend options."""
     rules = [parse_access_option(text, number) for number, text in enumerate(options.access or ())]
     check_luns(rules, {0})
-    return [replace(rule, origin=replace(rule.origin, option_names=None)) for rule in rules]
+    return [replace(rule, origin=Origin("pairvol run")) for rule in rules]
 
 
 def _configure(options: argparse.Namespace, site: str, config: ArrayConfig) -> ArrayConfig:

@@ -1,6 +1,6 @@
 """The access rules: ``[[access]]`` and ``[discovery]``.
 
-A rule holds only the location of each CHAP secret; ``credentials.py`` reads the secrets.
+A hand-written rule holds only the location of each CHAP secret; ``credentials.py`` reads the secrets.
 """
 
 import re
@@ -9,9 +9,9 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Annotated, NamedTuple
 
 from storage_model.errors import UserError
-from storage_model.options.secret import SecretSource
+from storage_model.options.secret import Secret, SecretSource
 from storage_model.standards.iscsi_chap import MAX_NAME_BYTES
-from target.configuration.schema import FILE_ONLY, Converted, OptionalPath, OptionalVariable, Table
+from target.configuration.schema import FILE_ONLY, NOT_A_KEY, Converted, OptionalPath, OptionalVariable, Table
 from target.configuration.volumes import MAX_LUN
 
 MAX_RULES = 1024
@@ -91,6 +91,9 @@ class ChapConfig(Table, frozen=True, kw_only=True):
     """The file with the array's secret."""
     mutual_secret_env: OptionalVariable = None
     """The environment variable with the array's secret."""
+    chap_secret_value: Annotated[Secret | None, NOT_A_KEY] = None
+    """The initiator's secret, if the rule comes from the catalog."""
+    mutual_secret_value: Annotated[Secret | None, NOT_A_KEY] = None
 
     @property
     def chap(self) -> AccountConfig | None:

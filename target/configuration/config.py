@@ -6,7 +6,6 @@ value.
 
 import re
 import tomllib
-from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import sha256
 from typing import Annotated, Any
@@ -111,7 +110,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
     discovery: Annotated[ChapConfig, RELOADABLE] = NO_AUTH
     login_section: LoginConfig = field(name="login", default=LoginConfig())
     events: EventsConfig = EventsConfig()
-    http: WebConfig = WebConfig()
+    http: Annotated[WebConfig, RELOADABLE] = WebConfig()
     trace: Annotated[tuple[str, ...], NOT_A_KEY] = ()
     """The ``--trace`` destinations: ``cdb`` logs each SCSI command; any other value is the path of a pcapng file."""
 
@@ -181,6 +180,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
                 f"{self.source}: no [[volumes]]: an array without a state_dir serves at least one volume",
                 fix="add a [[volumes]] section with a name and a size",
             )
+        self.http.check_is_enabled()
         check_pairs(self.pairs, self.volumes)
         check_luns(self.access, {volume.lun for volume in self.volumes})
         check_portal_groups(self.portal_groups, self.portals)
@@ -236,7 +236,9 @@ def parse_config(text: str, source: str, credentials_directory: str | None = Non
     ``source`` is the file's path, for error messages and relative paths. ``credentials_directory`` is the value of
     systemd's ``$CREDENTIALS_DIRECTORY``, if it is set.
     """
-    return parse_document(parse_toml(text, source), source, credentials_directory)
+    config = read_document(parse_toml(text, source), source, credentials_directory)
+    config.check()
+    return config
 
 
 def parse_toml(text: str, source: str) -> Document:
@@ -248,24 +250,18 @@ def parse_toml(text: str, source: str) -> Document:
         raise explain_toml_error(error, text, source, fix) from None
 
 
-def parse_document(
-    document: Document, source: str, credentials_directory: str | None = None, labels: Mapping[str, str] | None = None
-) -> ArrayConfig:
-    """Validate a configuration file that is already parsed, like :func:`parse_config`. Raises UserError.
-
-    ``labels`` are the ``Origin.labels`` of the keys that come from other files.
-    """
-    origin = Origin(source, labels=labels or {})
+def read_document(document: Document, source: str, credentials_directory: str | None = None) -> ArrayConfig:
+    """Convert a parsed file, like :func:`parse_config`, but without the checks across sections. Raises UserError."""
+    origin = Origin(source)
     sections = read_keys(list_sections(), _expand_credentials(document, credentials_directory, origin), origin)
     config = ArrayConfig(**asdict(sections.pop("array")), **sections)
     if config.remote_copy is not None and config.iqn and not config.serial:
         config = replace(config, serial=serial_from_iqn(config.iqn))
-    config.check()
     return assign_default_files(config)
 
 
 def config_document(config: ArrayConfig) -> Document:
-    """Return a document that parses to ``config``. It has the locations of secrets, never their values."""
+    """Return ``config`` in the form of a file. It has the locations of secrets, never their values."""
     values = write_table(config)
     array = {key: values.pop(key) for key in list_keys(ArraySection) if key in values}
     return {"array": array} | {name: section for name, section in values.items() if section}

@@ -9,7 +9,7 @@ import logging
 import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from storage_model.errors import UserError, did_you_mean, fix_for_file
@@ -27,7 +27,8 @@ from target.configuration.witness import WitnessConfig
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 from target.network.certificates import parse_certificates
-from target.network.tls import read_pem
+from target.network.key_pair import KeyPair
+from target.network.tls import load_key_pair, read_key_pair, read_pem
 from target.replication.link.tls import ARRAY_URI_PREFIX, LinkTls, names_array
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.machine_identity import is_this_machine
@@ -54,7 +55,7 @@ def load_access_rules(
     chap, mutual = _load_accounts(discovery)
     discovery_rule = AccessRule(chap=chap, mutual=mutual)
     _check_secrets_differ((*configs, discovery), (*rules, discovery_rule))
-    return rules, discovery_rule
+    return _disable_reflection(configs, rules, discovery_rule)
 
 
 def _build_lun_mask(config: AccessConfig, luns: Mapping[str, int]) -> LunMask:
@@ -84,16 +85,42 @@ def _load_accounts(config: ChapConfig) -> tuple[ChapAccount | None, ChapAccount 
 
 
 def _check_secrets_differ(configs: Sequence[ChapConfig], rules: Sequence[AccessRule]) -> None:
-    """Raise UserError if a CHAP secret is also a mutual CHAP secret, which allows reflection (RFC 7143 §9.2.1)."""
-    initiators = {rule.chap.secret: config.origin for rule, config in zip(rules, configs, strict=True) if rule.chap}
-    for rule, config in zip(rules, configs, strict=True):
+    """Raise UserError if a CHAP secret is also a mutual CHAP secret, which allows reflection (RFC 7143 §9.2.1).
+
+    The rules from the catalog are left to :func:`_disable_reflection`, so that they cannot prevent a start.
+    """
+    written = [each for each in zip(rules, configs, strict=True) if each[1].chap_secret_value is None]
+    initiators = {rule.chap.secret: config.origin for rule, config in written if rule.chap}
+    for rule, config in written:
         if rule.mutual is not None and rule.mutual.secret in initiators:
             other = initiators[rule.mutual.secret]
             raise UserError(f"{config.origin}: the mutual secret is also the CHAP secret of {other}: they must differ")
 
 
+def _disable_reflection(
+    configs: Sequence[AccessConfig], rules: Sequence[AccessRule], discovery: AccessRule
+) -> tuple[tuple[AccessRule, ...], AccessRule]:
+    """Return the rules without each mutual account whose secret would also log an initiator in."""
+    chap_secrets = {rule.chap.secret for rule in (*rules, discovery) if rule.chap}
+
+    def make_safe(rule: AccessRule, label: object) -> AccessRule:
+        if rule.mutual is None or rule.mutual.secret not in chap_secrets:
+            return rule
+        access_log.error("%s: its mutual secret is also a CHAP secret; mutual CHAP fails until one is changed", label)
+        return replace(rule, mutual=None)
+
+    safe_rules = tuple(make_safe(rule, config.origin) for rule, config in zip(rules, configs, strict=True))
+    return safe_rules, make_safe(discovery, "discovery")
+
+
 def load_link_tls(link: RemoteCopyConfig, serial: str) -> LinkTls | None:
-    """Read the link's TLS files at the array ``serial``, or return None if it has none. Raises UserError."""
+    """Load the link's credentials at the array ``serial``, or return None if it has none. Raises UserError."""
+    if link.key_pair is not None:
+        try:
+            return LinkTls.from_pem(link.key_pair, link.trusted)
+        except (OSError, ValueError) as error:
+            problem = f"the link's certificates in the site record are unusable: {error}"
+            raise UserError(problem, fix="restore the state directory from a backup") from None
     if (config := link.tls) is None:
         return None
     check_private_key(config.private_key_file, link.origin.label("private_key_file"))
@@ -142,11 +169,10 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
     from target.replication.witness.etcd import Etcd  # imported lazily, because aiohttp is slow to import
     from target.replication.witness.member import Credentials
 
+    own, trusted = _read_witness_certificates(config)
     certificates = {
-        "witness client certificate": parse_certificates(read_pem(config.certificate_file))[:1]
-        if config.certificate_file
-        else (),
-        "witness CA certificate": parse_certificates(read_pem(config.ca_file)) if config.ca_file else (),
+        "witness client certificate": () if own is None else parse_certificates(own.certificate)[:1],
+        "witness CA certificate": parse_certificates(trusted or ""),
     }
     return Etcd(config.endpoints, Credentials(tls, config.user, password, certificates))
 
@@ -157,13 +183,24 @@ def load_witness_credentials(config: WitnessConfig) -> tuple[ssl.SSLContext | No
     return _load_tls_context(config) if any(endpoint.tls for endpoint in config.endpoints) else None, password
 
 
+def _read_witness_certificates(config: WitnessConfig) -> tuple[KeyPair | None, str | None]:
+    """Return the client's credentials and the trusted certificates, each None if not configured. Raises OSError."""
+    own = config.key_pair
+    if config.certificate_file is not None and config.private_key_file is not None:
+        own = read_key_pair(config.certificate_file, config.private_key_file)
+    return own, config.trusted if config.ca_file is None else read_pem(config.ca_file)
+
+
 def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
     if config.private_key_file is not None:
         check_private_key(config.private_key_file, config.origin.label("private_key_file"))
     try:
-        context = ssl.create_default_context(cafile=config.ca_file)
-        if config.certificate_file is not None:
-            context.load_cert_chain(config.certificate_file, config.private_key_file, password="")
+        own, trusted = _read_witness_certificates(config)
+        if trusted == "":  # the ssl module would trust the system's CAs instead
+            raise ValueError("the CA file is empty")
+        context = ssl.create_default_context(cadata=trusted and trusted.encode("ascii", "ignore").decode())
+        if own is not None:
+            load_key_pair(context, own)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or error
         raise UserError(

@@ -101,5 +101,6 @@ class WebConfig(Table, frozen=True, kw_only=True):
         known = map(_normalise_host, ("localhost", self.address.host, *(self.hosts or ())))
         return peer_address(name) is not None or _normalise_host(name) in known
 
-    def check(self) -> None:
+    def check_is_enabled(self) -> None:
+        """Raise UserError if there are settings, but no address. The site record may add one after the parser."""
         _check_requires(self, "listen", self.origin.label("listen"), "127.0.0.1:8080")

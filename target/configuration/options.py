@@ -59,6 +59,7 @@ def apply_options(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfi
         config = replace(config, login_section=_override_login(config.login_section, options["login"]))
     if values := _collect(options, _HTTP_OPTIONS):
         config = replace(config, http=_override(config.http, values, Origin(option_names=_HTTP_OPTIONS)))
+        config.http.check_is_enabled()
     broker_options = {key: broker_flag(key) for key in list_keys(EventsConfig)}
     if values := _collect(options, broker_options):
         config = replace(config, events=read_table(EventsConfig, values, Origin(option_names=broker_options)))

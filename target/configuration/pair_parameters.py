@@ -134,8 +134,10 @@ def check_backing_store(
     its pair.
     """
     name = next((pair.name for pair in config.pairs if pair.volume == volume.name), "")
-    file = f"volumes[{config.volumes.index(volume)}].file = {_format_toml(volume.file)}"
-    where, stored = f"{config.source}: {volume.remote_url or file}", stored_pairs.get(name)
+    where = f"{volume.origin.label('file')} = {_format_toml(volume.file)}"
+    if volume.remote_url is not None:
+        where = f"{config.source}: {volume.remote_url}"
+    stored = stored_pairs.get(name)
     if stored is not None and size_bytes < stored.parameters.size_bytes:
         raise UserError(
             f"{where} has {size_bytes} bytes, but pair {name} was created with {stored.parameters.size_bytes}",

@@ -65,8 +65,6 @@ class PortalGroupConfig(Table, frozen=True, kw_only=True):
         where = self.origin.label("portals")
         if self.tag == DEFAULT_GROUP_TAG and self.portals:
             raise UserError(f"{where}: set the portals of group {DEFAULT_GROUP_TAG} in array.portals instead")
-        if self.tag != DEFAULT_GROUP_TAG and not 1 <= len(self.portals) <= MAX_PORTALS:
-            raise UserError(f"{where} must name 1 to {MAX_PORTALS} addresses")
 
 
 def all_portal_groups(portals: Sequence[Address], groups: Iterable[PortalGroupConfig]) -> tuple[PortalGroupConfig, ...]:
@@ -84,6 +82,8 @@ def check_portal_groups(groups: Sequence[PortalGroupConfig], portals: Sequence[A
     check_unique(groups, "tag")
     tag_by_address = {address: DEFAULT_GROUP_TAG for address in portals if address.port}
     for group in groups:
+        if group.tag != DEFAULT_GROUP_TAG and not 1 <= len(group.portals) <= MAX_PORTALS:
+            raise UserError(f"{group.origin.label('portals')} must name 1 to {MAX_PORTALS} addresses")
         for address in group.portals:
             if address in tag_by_address:
                 where = group.origin.label("portals")

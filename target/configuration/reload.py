@@ -19,7 +19,7 @@ _ENTRY_LABELS = {
     "portal_groups": ("portal group", "tag"),
     "access": ("access rule for", "initiator"),
 }
-_LABEL_BY_SECTION = {"events": "events.broker", "http": "[http]", "login": "[login]"}
+_LABEL_BY_SECTION = {"events": "events.broker", "login": "[login]"}
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,9 @@ from msgspec import Meta, field
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from target.configuration.schema import ADDRESS, OptionalPath, RecordedAs, Table
+from target.configuration.schema import ADDRESS, NOT_A_KEY, OptionalPath, RecordedAs, Table
 from target.configuration.volumes import NAME
+from target.network.key_pair import KeyPair
 
 SERIAL_PATTERN = r"\A[0-9]{5,12}\Z"
 _PEER_SERIAL = Meta(
@@ -47,6 +48,9 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
     """The certificate's private key, without a passphrase."""
     ca_file: OptionalPath = None
     """The CA that signed the peer's certificate, or the peer's self-signed certificate."""
+    key_pair: Annotated[KeyPair | None, NOT_A_KEY] = None
+    """With ``trusted``, this replaces the three files if the link comes from the site record."""
+    trusted: Annotated[str, NOT_A_KEY] = ""
 
     @property
     def peer_addresses(self) -> tuple[Address, ...]:
@@ -54,7 +58,7 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
 
     @property
     def tls(self) -> LinkTlsConfig | None:
-        """The TLS files, or None if the link does not use TLS."""
+        """The TLS files, or None if the link has none."""
         if self.certificate_file is None or self.private_key_file is None or self.ca_file is None:
             return None
         return LinkTlsConfig(self.certificate_file, self.private_key_file, self.ca_file)

@@ -49,7 +49,7 @@ class Origin:
     option_names: Mapping[str, str] | None = field(default=None, compare=False)
     """The name of each key on the command line, or None for a file."""
     labels: Mapping[str, str] = field(default_factory=dict, compare=False)
-    """The labels of the keys that were set elsewhere, such as in a drop-in, by :meth:`path`."""
+    """The labels of the keys that were set elsewhere, such as by an option, by :meth:`path`."""
     given_keys: frozenset[str] = field(default=frozenset(), compare=False)
     """The keys that the user has written, even if with their default value."""
 
@@ -109,12 +109,6 @@ class Metavar(FrozenStruct, frozen=True):
     text: str
 
 
-class Help(FrozenStruct, frozen=True):
-    """The annotation of a key that is also an option of a management command, with the option's help."""
-
-    text: str
-
-
 class RecordedAs(FrozenStruct, frozen=True):
     """The annotation of a key that cannot change while a pair exists, with its field of ``PairParameters``."""
 
@@ -135,7 +129,9 @@ class Table(FrozenStruct, frozen=True, kw_only=True):
         """Raise UserError if the keys contradict each other."""
 
     def find_secret(self, name: str) -> SecretSource | None:
-        """Return the location that the key ``NAME_file`` or ``NAME_env`` gives, or None if neither is set."""
+        """Return the location that the key ``NAME_file`` or ``NAME_env`` gives, or ``NAME_value``, or else None."""
+        if (value := getattr(self, f"{name}_value", None)) is not None:
+            return SecretSource(key_label=str(self.origin), value=value)
         file, variable = getattr(self, f"{name}_file"), getattr(self, f"{name}_env", None)
         if file is None and variable is None:
             return None

@@ -16,12 +16,9 @@ from target.configuration.schema import (
     RELOADABLE,
     Converted,
     Document,
-    Help,
-    Key,
     Metavar,
     RecordedAs,
     Table,
-    list_keys,
     one_of,
 )
 from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
@@ -105,13 +102,10 @@ SIZE = Converted(parse_volume_size, format_exact_size)
 _PHYSICAL_LENGTH = Converted(_parse_physical_length, int, int)
 _BLOCK_LENGTH = Converted(_parse_block_length, int, int)
 _PROVISIONING = one_of({"thin": True, "full": False})
-_PENDING = one_of({each.value: each for each in Pending})
 
 
 class VolumeConfig(Table, frozen=True, kw_only=True):
     """One volume and its LUN. A key is also a setting of ``--volume``, unless it is ``FILE_ONLY``.
-
-    A key with ``Help`` is also an option of ``pairvol volume add``.
 
     If the hosts of a pair can see a new key, or safety depends on it, either make it ``RecordedAs`` and compare it in
     the handshake, or reject it in :attr:`pairing_obstacle`.
@@ -125,54 +119,53 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     """The volume number that `pairvol cci` shows, 1 to 65535. Default: position, from 1."""
     size_bytes: Annotated[int | None, SIZE, RELOADABLE, RecordedAs("size_bytes")] = field(name="size", default=None)
     """Required unless `file` exists. Not allowed with `rbd` or `nbd`. Default: size of the backing store."""
-    file: Annotated[str | None, Metavar("PATH"), Help("file or block device (default: in the state directory)")] = None
+    file: Annotated[str | None, Metavar("PATH")] = None
     """A file or block device. Without any backing store and without `state_dir`, the volume is in memory.
     Default: `NAME.img` in `state_dir`."""
-    memory: Annotated[bool, Help("keep the data in memory, until the array stops")] = False
+    memory: bool = False
     """Whether to keep the volume in memory even with a `state_dir`."""
-    nbd: Annotated[str | None, Metavar("URI"), Help("NBD export, such as nbd://HOST/NAME")] = None
+    nbd: Annotated[str | None, Metavar("URI")] = None
     """An NBD URI: `nbd://HOST/NAME` or `nbd+unix://?socket=PATH`."""
-    rbd: Annotated[str | None, Metavar("POOL/IMAGE"), Help("Ceph RBD image")] = None
+    rbd: Annotated[str | None, Metavar("POOL/IMAGE")] = None
     """A [Ceph image](ceph.md): `POOL/IMAGE` or `POOL/NAMESPACE/IMAGE`."""
-    ceph_conf: Annotated[str | None, Metavar("FILE"), Help("Ceph configuration file")] = None
+    ceph_conf: Annotated[str | None, Metavar("FILE")] = None
     """The Ceph configuration file. Default: Ceph's default."""
-    ceph_user: Annotated[str | None, Metavar("NAME"), Help("Ceph user")] = None
+    ceph_user: Annotated[str | None, Metavar("NAME")] = None
     """The Ceph user. Default: Ceph's default."""
-    block_length: Annotated[
-        int, _BLOCK_LENGTH, Metavar("512|4096"), Help("block size (default: 512)"), RecordedAs("block_length")
-    ] = field(name="block", default=512)
+    block_length: Annotated[int, _BLOCK_LENGTH, Metavar("512|4096"), RecordedAs("block_length")] = field(
+        name="block", default=512
+    )
     """The logical block length in bytes: 512 or 4096."""
-    physical_block_length: Annotated[
-        int | None, _PHYSICAL_LENGTH, Metavar("SIZE"), Help("physical block size"), RecordedAs("physical")
-    ] = field(name="physical", default=None)
+    physical_block_length: Annotated[int | None, _PHYSICAL_LENGTH, Metavar("SIZE"), RecordedAs("physical")] = field(
+        name="physical", default=None
+    )
     """The reported physical block length in bytes: a power of two, at most 1 MiB. Default: same as `block`."""
     thin: Annotated[bool, _PROVISIONING, RecordedAs("provisioning")] = field(name="provisioning", default=True)
     """`"thin"` is sparse and supports UNMAP. `"full"` allocates all space at creation."""
-    write_protected: Annotated[bool, Help("serve an existing store read-only")] = False
+    write_protected: bool = False
     """Whether the volume is read-only. Several arrays can then serve the same file."""
-    removable: Annotated[bool, Help("let hosts eject the medium")] = False
+    removable: bool = False
     """Whether hosts can eject and load the medium."""
-    encrypted: Annotated[bool, Help("encrypt the data, under the key in FILE.key")] = False
+    encrypted: bool = False
     """Whether to encrypt with AES-XTS, under the key in `FILE.key`."""
-    quorum: Annotated[bool, Help("make it a quorum disk"), RecordedAs("quorum")] = False
+    quorum: Annotated[bool, RecordedAs("quorum")] = False
     """Whether the volume is a [quorum disk](quorum-disk.md)."""
-    pending: Annotated[Pending | None, _PENDING, RELOADABLE, FILE_ONLY] = None
-    """Set by an unfinished `pairvol volume add`, `set` or `remove`. Hosts cannot see the volume."""
-    backup: Annotated[str | None, NAME, FILE_ONLY] = None
-    """Set by a [vault](backup.md) to the backup that the volume stores. Hosts cannot see the volume."""
-    needs_backup: Annotated[bool, RELOADABLE, FILE_ONLY] = False
-    """Set by `pairvol backup promote` and `restore`. Health warns while the volume has no backup."""
-    vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT"), Help("vendor in the INQUIRY data")] = None
+    is_managed: Annotated[bool, NOT_A_KEY] = False
+    """True if the volume comes from the site record, like the next three fields, and False if it is hand-written."""
+    pending: Annotated[Pending | None, NOT_A_KEY] = None
+    backup: Annotated[str | None, NOT_A_KEY] = None
+    needs_backup: Annotated[bool, NOT_A_KEY] = False
+    vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
-    product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT"), Help("product in the INQUIRY data")] = None
+    product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT")] = None
     """The product in the INQUIRY data: 1 to 16 printable ASCII characters. Default: VIRTUAL DISK."""
-    revision: Annotated[str | None, _inquiry_text(4), Metavar("TEXT"), Help("revision in the INQUIRY data")] = None
+    revision: Annotated[str | None, _inquiry_text(4), Metavar("TEXT")] = None
     """The revision in the INQUIRY data: 1 to 4 printable ASCII characters. Default: 0001."""
-    emulate: Annotated[str | None, Metavar("FILE"), Help("device profile, or tgt, lio or scsi_debug")] = None
+    emulate: Annotated[str | None, Metavar("FILE")] = None
     """A [device profile](device-profiles.md): a file, `"tgt"`, `"lio"` or `"scsi_debug"`."""
-    max_transfer_bytes: Annotated[
-        int | None, Converted(parse_size, format_exact_size), Metavar("SIZE"), Help("longest read or write")
-    ] = field(name="max_transfer", default=None)
+    max_transfer_bytes: Annotated[int | None, Converted(parse_size, format_exact_size), Metavar("SIZE")] = field(
+        name="max_transfer", default=None
+    )
     """The longest read or write, at most 32 MiB. Default: the device profile's, or 32 MiB."""
     device_profile: Annotated[DeviceProfile | None, NOT_A_KEY] = None
     """The contents of ``emulate``, once ``attach_device_profile`` has read them."""
@@ -186,6 +179,11 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     def remote_url(self) -> str | None:
         """The URL of the NBD export or RBD image, or None if the backing store is local."""
         return self.nbd if self.rbd is None else f"rbd:{self.rbd}"
+
+    def check_is_managed(self, fix: str) -> None:
+        """Raise UserError if the volume is hand-written, so that no command may change it. ``fix`` is the edit."""
+        if not self.is_managed:
+            raise UserError(f"volume {self.name} is defined in {self.origin.source}", fix=fix)
 
     def check_not_in_vault(self) -> None:
         """Raise UserError if only a vault may use and change this volume."""
@@ -276,8 +274,3 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             raise UserError(
                 f"{where}: an RBD image is not removable, because other gateways may serve it", fix="omit removable"
             )
-
-
-def list_add_options() -> dict[str, Key]:
-    """Return the keys that ``pairvol volume add`` offers, by their option."""
-    return {f"--{name.replace('_', '-')}": key for name, key in list_keys(VolumeConfig).items() if key.find(Help)}

@@ -4,15 +4,26 @@ from typing import Annotated
 from urllib.parse import urlsplit
 
 from storage_model.errors import UserError
-from storage_model.options.secret import SecretSource
-from target.configuration.schema import Document, OptionalPath, OptionalVariable, Origin, Table, list_of, read_table
+from storage_model.options.secret import Secret, SecretSource
+from target.configuration.schema import (
+    NOT_A_KEY,
+    Document,
+    OptionalPath,
+    OptionalVariable,
+    Origin,
+    Table,
+    list_of,
+    read_table,
+)
+from target.network.key_pair import KeyPair
 from target.replication.witness.registers import Endpoint
 
 DEFAULT_PORT = 2379
 MAX_ENDPOINTS = 16
 
 
-def _parse_endpoint(value: object, where: str) -> Endpoint:
+def parse_endpoint(value: object, where: str) -> Endpoint:
+    """Parse the URL of a witness. Raises UserError, prefixed with ``where``."""
     text = str(value)
     if "@" in text:  # not echoed, because the log and the event history would get the password
         raise UserError(
@@ -39,7 +50,7 @@ def _parse_endpoint(value: object, where: str) -> Endpoint:
 class WitnessConfig(Table, frozen=True, kw_only=True):
     """The witness's endpoints, account and TLS files (PEM)."""
 
-    endpoints: Annotated[tuple[Endpoint, ...], list_of(_parse_endpoint, lambda endpoint: endpoint.url)]
+    endpoints: Annotated[tuple[Endpoint, ...], list_of(parse_endpoint, lambda endpoint: endpoint.url)]
     """The URL of the witness, or of up to 16 members of one etcd cluster, with `http` or `https`. The default port is
     2379."""
     user: str = ""
@@ -54,6 +65,10 @@ class WitnessConfig(Table, frozen=True, kw_only=True):
     """A PEM client certificate. Requires `private_key_file` and `https` endpoints."""
     private_key_file: OptionalPath = None
     """The client certificate's private key."""
+    password_value: Annotated[Secret | None, NOT_A_KEY] = None
+    """Like the next two fields, this replaces a file if the witness comes from the catalog."""
+    trusted: Annotated[str | None, NOT_A_KEY] = None
+    key_pair: Annotated[KeyPair | None, NOT_A_KEY] = None
 
     @property
     def urls(self) -> list[str]:
@@ -69,7 +84,9 @@ class WitnessConfig(Table, frozen=True, kw_only=True):
             raise UserError(f"{label('endpoints')} must name 1 to {MAX_ENDPOINTS} members of an etcd cluster")
         if (self.certificate_file is None) != (self.private_key_file is None):
             raise UserError(f"{label('certificate_file')} and {spell('private_key_file')} must be set together")
-        if (self.ca_file or self.certificate_file) and not all(endpoint.tls for endpoint in self.endpoints):
+        if (self.ca_file or self.certificate_file or self.trusted or self.key_pair) and not all(
+            endpoint.tls for endpoint in self.endpoints
+        ):
             raise UserError(f"{label('endpoints')} must be https:// URLs if TLS files are set")
         if self.password_file is not None and self.password_env is not None:
             raise UserError(f"{label('password_file')} or password_env may be set, but not both")

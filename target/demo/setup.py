@@ -39,10 +39,9 @@ class Setup:
         witness_token = await self._start_witness()
         initialized = await self._create_site(berlin, "init berlin --witness TOKEN", witness_token)
         await self._start(berlin, "berlin", "serve")
-        await self._create_site(paris, "join paris TOKEN", initialized["token"])
         link = LinkProxy((_LOOPBACK, self._link_ports["paris"]))
-        if self._options.failure is Failure.LINK:
-            await self._route_link(berlin, link)
+        translation = await self._start_proxy(link) if self._options.failure is Failure.LINK else ()
+        await self._create_site(paris, "join paris TOKEN", initialized["token"], *translation)
         await self._start(paris, "paris", "serve")
         await self._add_volumes(berlin)
         sites = [await self._add_host(array) for array in (berlin, paris)]
@@ -61,7 +60,7 @@ class Setup:
         await witness.until_listening(port)
         return WitnessDirectory(state).read_token().encode()
 
-    async def _create_site(self, array: SiteProcess, command: str, token: str) -> Any:
+    async def _create_site(self, array: SiteProcess, command: str, token: str, *options: str) -> Any:
         return await run_command(
             array,
             command,
@@ -69,17 +68,17 @@ class Setup:
             f"--iscsi-port={free_port()}",
             f"--link-port={self._link_ports[array.name]}",
             f"--http={self._web_addresses[array.name]}",
+            *options,
             transcript=self._transcript,
             token=token,
         )
 
-    async def _route_link(self, berlin: SiteProcess, link: LinkProxy) -> None:
-        """Make berlin, which opens the replication link, connect through a proxy that can be cut."""
-        host, port = await link.listen()
+    async def _start_proxy(self, link: LinkProxy) -> tuple[str, ...]:
+        """Start a proxy that can be cut. Return the options that put the link of paris behind it, as behind NAT."""
+        _, port = await link.listen()
         self._cleanup.push_async_callback(link.close)
         self._cleanup.callback(link.cut, CutMode.RESET)
-        (berlin.state / "config.d" / "proxy.toml").write_text(f'[remote_copy]\npeer = "{host}:{port}"\n')
-        await berlin.manage("config reload")
+        return f"--link-port={port}", f"--listen={_LOOPBACK}:{self._link_ports['paris']}"
 
     async def _add_volumes(self, berlin: SiteProcess) -> None:
         async def is_connected() -> bool:

@@ -16,18 +16,18 @@ from typing import TypeVar
 from storage_model.errors import UserError
 from storage_model.management.catalog import Mode
 from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest
+from storage_model.management.witness import WitnessSettings
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.assembly.config_source import ConfigSource
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
+from target.configuration.derivation import NOBODY
 from target.embedded.network import Link, Witness, reserve_port
 from target.embedded.site import Site
-from target.management.setup.bundle import Bundle
 from target.management.setup.commands import SiteOptions, init, join
 
 _T = TypeVar("_T")
@@ -117,16 +117,16 @@ class TwoSites(ABC):
 
     def _override(self, site: str, config: ArrayConfig) -> ArrayConfig:
         """Apply all differences from a real site: faults, access without an account, and the proxy in the link."""
-        hosts = [rule for rule in config.access if rule.initiator != ADMIN_INITIATOR_NAME]
+        hosts = [rule for rule in config.access if rule.initiator != NOBODY]
         link = config.remote_copy
         if link is not None and link.peer == self.link.target:
             link = replace(link, peer=self.link.address)
         config = replace(config, allow_faults=True, access=(*hosts, *self._access), remote_copy=link)
         return self._configure(site, config)
 
-    def _start_witness(self) -> Bundle:
+    def _start_witness(self) -> WitnessSettings | None:
         """Start the witness, if the sites have one, and return its settings for ``init``."""
-        return Bundle()
+        return None
 
     @abstractmethod
     def _add_volumes(self, size: str | None) -> None:
@@ -241,11 +241,9 @@ class StretchedPair(TwoSites):
         )
         return list(serving) if is_decided else []
 
-    def _start_witness(self) -> Bundle:
+    def _start_witness(self) -> WitnessSettings | None:
         self.witness = self._exit_stack.enter_context(closing(Witness(self._directory / "witness")))
-        settings = Bundle()
-        settings.add_witness({"endpoints": [self.witness.url]})
-        return settings
+        return WitnessSettings((self.witness.url,))
 
     def _add_volumes(self, size: str | None) -> None:
         adding = self.a.submit(VOLUME_ADD, VolumeAddRequest("data", size or "64MiB", Mode.STRETCHED))

@@ -5,6 +5,7 @@ with ``synchronous=FULL``, so it survives a process crash or power loss once the
 """
 
 import logging
+import os
 import sqlite3
 import uuid
 from collections import deque
@@ -44,7 +45,7 @@ log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
-_OLDEST_SCHEMA = 5
+_OLDEST_SCHEMA = 6
 """The oldest schema version that can be opened. Lower numbers were never released."""
 _MIGRATIONS: tuple[str, ...] = ()
 """SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need no SQL.
@@ -190,6 +191,11 @@ def check_state_format(state_dir: Path) -> None:
         if path.is_file():
             with closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as database:
                 _read_format(database, path)
+    if os.path.isdir(state_dir / "config.d"):  # its array may never have started
+        raise UserError(
+            f"{state_dir / 'config.d'} was written by an earlier version of pairvol, or by hand",
+            fix="run that version, or move hand-written settings to a file for pairvol serve --config",
+        )
 
 
 def _read_format(database: sqlite3.Connection, path: Path | None) -> int:

@@ -1,8 +1,8 @@
 """The spare space of a state directory, with which a command can record its change on a full disk. [IO]
 
 Thin volumes share the file system of the state directory by default, so a host can fill it. The command that would free
-space must first write a drop-in or the metadata. The reserve is an allocated file, from which such a write takes small
-portions, because a host's next write could take the rest.
+space must first write the site record or the metadata. The reserve is an allocated file, from which such a write takes
+small portions, because a host's next write could take the rest.
 """
 
 import errno

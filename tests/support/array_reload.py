@@ -28,7 +28,7 @@ async def started_array(config: ArrayConfig) -> AsyncIterator[Array]:
 
 async def reload_array(array: Array, config: ArrayConfig) -> None:
     """Reload an array of this process as if its configuration file now held ``config``. Raises UserError."""
-    await Reloader(array, lambda file, drop_ins: config).apply({})
+    await Reloader(array, lambda sources: config).reapply()
 
 
 @dataclass

@@ -22,7 +22,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from storage_model.process.version import COMMIT, COMMIT_FILE, VERSION
 from target.harness.processes import ROOT
 from target.management.setup import commands, vault_settings, witness_service
-from target.management.setup.bundle import Bundle
 from target.management.setup.witness_access import resolve_token
 from target.replication.link import tls
 from tests.matrix.hosts import GOOD, VOLUME_BYTES
@@ -89,8 +88,7 @@ def _generating_test_keys() -> Iterator[None]:
 async def _set_up(sites: Installation) -> None:
     token = witness_service.WitnessDirectory(sites.directory / sites.witness.name).prepare("127.0.0.1", WITNESS_PORT)
     await sites.witness.start()
-    (bundle := Bundle()).add_built_in_witness(resolve_token(token))
-    sites.berlin.settings = commands.init(sites.berlin.state, sites.berlin.options, bundle)
+    sites.berlin.settings = commands.init(sites.berlin.state, sites.berlin.options, resolve_token(token))
     await sites.berlin.start()
     await sites.paris.join(sites.berlin.settings["token"])
     await sites.paris.start()

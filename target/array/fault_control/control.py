@@ -228,7 +228,7 @@ class Testbed:
             lun = next(lun for lun in count() if lun not in used)
             self._added_volumes.append(load_volume_option(text, lun))
             try:
-                await self._reloader.apply({})
+                await self._reloader.reapply()
             except UserError:
                 self._added_volumes.pop()
                 raise

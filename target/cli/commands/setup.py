@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import os
 import shlex
 import time
 from collections.abc import Iterator
@@ -66,7 +67,7 @@ def _add_join_arguments(parser: argparse.ArgumentParser) -> None:
         default=[],
         metavar="VOLUME=PATH",
         help="for a replacement: overwrite this file or block device with the volume; repeatable"
-        " (default: a file in the state directory)",
+        " (default: a new one in --store)",
     )
     parser.add_argument("--force", action="store_true", help="overwrite a --file even if it has data")
     add_state_arguments(parser)
@@ -77,12 +78,21 @@ def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--address", required=True, metavar="IP", help="the address at which hosts and the other site reach this one"
     )
+    text = "behind NAT, the local address; PORT is that of the link or the vault, if NAT translates it too"
+    parser.add_argument("--listen", metavar="IP[:PORT]", help=text)
     parser.add_argument("--iscsi-port", type=parse_port, metavar="N", help=f"default: {ISCSI_PORT}")
     parser.add_argument(
         "--link-port", type=parse_port, metavar="N", help=f"for replication and joins (default: {LINK_PORT})"
     )
+    add_store_arguments(parser)
     ARRAY_SERVICE.add_option(parser)
     parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here")
+
+
+def add_store_arguments(parser: argparse._ActionsContainer) -> None:
+    """Add ``--store``."""
+    text = "the directory for the files of new volumes (default: the state directory)"
+    parser.add_argument("--store", type=os.path.abspath, metavar="DIR", help=text)
 
 
 def parse_port(text: str) -> int:
@@ -93,6 +103,7 @@ def parse_port(text: str) -> int:
 
 def _format_settings(result: JsonObject) -> Iterator[str]:
     yield f"  state    {result['state_dir']}"
+    yield f"  store    {result['store']}"
     yield f"  iSCSI    {result['portal']}, {result['iqn']}"
     if vault := result.get("vault"):
         yield f"  vault    {vault}, TLS, keeps {result['keep']}"

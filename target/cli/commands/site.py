@@ -5,7 +5,17 @@ import time
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.management.configuration import PORTAL_SET, PortalSetRequest, PortalSetResult
+from storage_model.management.configuration import (
+    PORTAL_SET,
+    STORE_SET,
+    WEB_SET,
+    PortalSetRequest,
+    PortalSetResult,
+    StoreSetRequest,
+    StoreSetResult,
+    WebSetRequest,
+    WebSetResult,
+)
 from storage_model.management.grants import (
     GRANT_LIST,
     GRANT_REVOKE,
@@ -36,7 +46,7 @@ from storage_model.management.site import (
 from target.cli.array_view import format_table
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import LocalCommand
-from target.cli.commands.setup import add_state_arguments, run_setup
+from target.cli.commands.setup import add_state_arguments, add_store_arguments, run_setup
 from target.cli.connection import SiteRule
 
 _EPILOG = """\
@@ -56,18 +66,17 @@ def _format_replace(result: SiteReplaceResult) -> str:
         f"On the new machine, run this with its address. The token works once, until {expiry}:",
         f"  pairvol join {site} --address {result.address} {result.token}",
         f"Then start pairvol serve there. {survivor} copies all volumes to it, and locks the old machine out.",
-        "The administrator's secret changes at that time.",
         f"If {site} returns before, the token is void.{_advise_rotation(result)}",
     ]
     if volumes := result.external_volumes:
         options = " ".join(f"--file {name}=PATH" for name in volumes)
-        lines.append(f"To keep volumes outside its state directory, as {survivor} does, add {options}")
+        lines.append(f"To keep volumes outside its state directory, as {survivor} does, add --store DIR, or {options}")
     return "\n".join(lines)
 
 
 def _format_removal(result: SiteRemoveResult) -> str:
     return (
-        f"{result.site} is removed, and {result.survivor} has a new administrator's secret.\n"
+        f"{result.site} is removed.\n"
         f"To keep using {result.site} alone, run there: pairvol site remove {result.survivor} --force"
     ) + _advise_rotation(result)
 
@@ -80,10 +89,11 @@ def _advise_rotation(result: SiteReplaceResult | SiteRemoveResult) -> str:
 
 
 def _format_sites(result: SiteListResult) -> str:
-    rows = [("SITE", "STATE", "LINK ADDRESS", "PORTALS", "TARGET")]
+    rows: list[tuple[str, ...]] = [("SITE", "STATE", "LINK ADDRESS", "PORTALS", "STORE", "TARGET")]
     for site in result.sites:
         state = "this site" if site is result.sites[0] else "connected" if site.target else "not connected"
-        rows.append((site.name, state, site.link_address or "-", ", ".join(site.portals) or "-", site.target or "-"))
+        cells = site.link_address, ", ".join(site.portals), site.store, site.target
+        rows.append((site.name, state, *(cell or "-" for cell in cells)))
     return "\n".join(format_table(rows))
 
 
@@ -132,6 +142,17 @@ def _format_portals(result: PortalSetResult) -> str:
     return f"{text}\nSessions at {', '.join(result.removed)} stay open, but their hosts cannot log in there again."
 
 
+def _format_web_ui(result: WebSetResult) -> str:
+    if result.url is None:
+        return f"{result.site} has no web UI"
+    password = f"; its password is in {result.password_file}" if result.password_file else ""
+    return f"the web UI of {result.site} is at {result.url}{password}"
+
+
+def _format_store(result: StoreSetResult) -> str:
+    return f"{result.site} creates new volumes in {result.store}; to move an existing one, run pairvol volume move"
+
+
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", metavar="SITE", help="the site to change (default: this one)")
     setting = parser.add_mutually_exclusive_group(required=True)
@@ -145,14 +166,18 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="FINGERPRINT",
         help="accept this certificate of the other site, which site list --credentials shows there",
     )
-    parser.add_argument("--tag", type=int, metavar="N", help="with --portal: the portal group, if there are several")
+    setting.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here, or off")
+    add_store_arguments(setting)
 
 
 def _choose_setting(args: argparse.Namespace) -> Call[Any, Any]:
     if args.portal:
-        return Call(PORTAL_SET, _format_portals, lambda args: PortalSetRequest(tuple(args.portal), args.tag, args.name))
-    if args.tag is not None:
-        raise UserError("--tag requires --portal", fix="add --portal with an address, such as 192.0.2.1, or omit --tag")
+        return Call(PORTAL_SET, _format_portals, lambda args: PortalSetRequest(tuple(args.portal), args.name))
+    if args.http is not None:
+        address = None if args.http == "off" else args.http
+        return Call(WEB_SET, _format_web_ui, lambda args: WebSetRequest(address, args.name))
+    if args.store is not None:
+        return Call(STORE_SET, _format_store, lambda args: StoreSetRequest(args.store, site=args.name))
     if args.link_address is not None:
         return Call(LINK_MOVE, _format_move, lambda args: LinkMoveRequest(args.name, args.link_address))
     if args.name is not None:
@@ -170,15 +195,12 @@ def _format_rekey(result: LinkRekeyResult) -> str:
 
 
 def _format_rotation(result: GrantRotateResult) -> str:
-    text = f"the old secret no longer works at {' and '.join(result.sites)}; the new one is in {result.file}"
-    return f"{text}\n{result.absent_site} accepts the old one until it connects" if result.absent_site else text
+    return f"the old password no longer works at {result.site}; the new one is in {result.file}"
 
 
 def _add_rekey_arguments(parser: argparse.ArgumentParser) -> None:
-    text = (
-        "link (default): the certificates of both sites; admin: the administrator's secret; web: the web UI's password"
-    )
-    parser.add_argument("name", nargs="?", choices=("link", "admin", "web"), default="link", help=text)
+    text = "link (default): the certificates of both sites; web: the web UI's password"
+    parser.add_argument("name", nargs="?", choices=("link", "web"), default="link", help=text)
 
 
 def _choose_rekey(args: argparse.Namespace) -> Call[Any, Any]:
@@ -196,7 +218,7 @@ COMMANDS = [
     ),
     choosing_command(
         "site set",
-        "change the addresses of a site while hosts keep running",
+        "change a site's addresses, its web UI or its default store while hosts keep running",
         _choose_setting,
         _add_set_arguments,
         needs_chosen_site=lambda args: args.link_address is None or args.name is None,

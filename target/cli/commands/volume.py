@@ -35,21 +35,22 @@ from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
 from target.cli.selection import add_json, find_volume
-from target.configuration.device_profiles.files import SHIPPED
-from target.configuration.schema import Help, Metavar
-from target.configuration.volumes import list_add_options
 from target.volumes.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"
 _REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive", "--mode": _MODES}
 _SIZE_ADVICE = dict.fromkeys(("--size", SURPLUS_WORD), "one name, and then the size as one word, such as db 64M")
+_TEST_SETTING_ADVICE = {
+    f"--{name}": f"the setting {name} of pairvol serve --volume, or of a [[volumes]] section"
+    for name in ("memory", "encrypted", "removable", "emulate", "vendor", "product", "revision", "max-transfer")
+}
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
 an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
 --quorum needs two sites, and implies --active-passive unless you give another mode.
 
-A volume in memory, or one that is encrypted, write-protected or removable, or has INQUIRY strings, is always local.
-So is one with --emulate or --max-transfer.
+Each site creates the store in its default place, which pairvol site set --store chooses. For a particular file or
+device at the other site, first add the volume there with --file.
 
 examples:
   pairvol volume add db 100G --active-active --group shop
@@ -115,16 +116,18 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
     parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
-    for option, key in list_add_options().items():
-        metavar, text = key.find(Metavar), (key.find(Help) or Help("")).text
-        if metavar is None:
-            parser.add_argument(option, action="store_true", default=None, help=text)
-        else:
-            parser.add_argument(option, metavar=metavar.text, help=text)
+    parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
+    parser.add_argument("--block", metavar="512|4096", help="block size (default: 512)")
+    parser.add_argument("--physical", metavar="SIZE", help="physical block size")
+    parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the site's default store)")
+    parser.add_argument("--nbd", metavar="URI", help="NBD export, such as nbd://HOST/NAME")
+    parser.add_argument("--rbd", metavar="POOL/IMAGE", help="Ceph RBD image")
+    parser.add_argument("--ceph-conf", metavar="FILE", help="Ceph configuration file")
+    parser.add_argument("--ceph-user", metavar="NAME", help="Ceph user")
+    parser.add_argument("--write-protected", action="store_true", help="serve an existing store read-only")
     parser.add_argument(
         "--wwid", help="with --file, keep the disk's WWID from another target, as multipath -ll shows it"
     )
-    parser.add_argument("--peer-file", metavar="PATH", help="new file at the peer, beside its other volumes")
 
 
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
@@ -132,13 +135,10 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
         raise UserError(f"{args.size!r} is not a size", fix=f"put the name first: volume add {args.size} {args.name}")
     given = {name: value for name, value in vars(args).items() if value is not None}
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
-    if args.emulate and args.emulate not in SHIPPED:
-        given["emulate"] = os.path.abspath(args.emulate)
     if args.quorum:
         given.setdefault("mode", Mode.REPLICATED)
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
-    options = {key.name: given[key.name] for key in list_add_options().values() if key.name in given}
-    return VolumeAddRequest(**fields, options=options)
+    return VolumeAddRequest(**fields)
 
 
 def _get_exit_status(result: VolumeResult) -> int:
@@ -151,6 +151,7 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
         kind += f", fence level {result.fence}"
     rows = [("LUN", result.lun), ("WWID", result.wwid)]
     rows += [(site.site, url) for site in result.sites for url in site.urls]
+    rows += [("store", f"{site.file} at {site.site}") for site in result.sites]
     width = max(len(label) for label, _ in rows)
     outcome = changed if result.is_changed else unchanged
     lines = [f"volume {result.name} {outcome}: {format_bytes(result.size_bytes)}, {kind}"]
@@ -177,10 +178,6 @@ def _format_removed(result: VolumeRemoveResult) -> str:
     lines = [f"volume {result.name} {'removed' if result.sites else 'was already removed'}"]
     for site in result.sites:
         outcome = f"erased {site.file}" if site.is_erased else f"the data is kept in {site.file}"
-        if site.defined_in:
-            outcome = (
-                f"unpaired, but still served; delete its section in {site.defined_in}, and run pairvol config reload"
-            )
         lines.append(f"  {site.site}: {outcome}")
     if result.absent_site:
         lines.append(
@@ -307,7 +304,7 @@ COMMANDS = [
         _build_add_request,
         _get_exit_status,
         epilog=_ADD_EPILOG,
-        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE,
+        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE | _TEST_SETTING_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(

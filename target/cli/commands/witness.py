@@ -114,7 +114,7 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--user", metavar="NAME", help="the etcd user")
     parser.add_argument("--password-file", metavar="FILE", help="the file with that user's password")
     parser.add_argument(
-        "--keep-credentials", action="store_true", help="for each omitted option, keep each site's current setting"
+        "--keep-credentials", action="store_true", help="for each omitted option, keep the current setting"
     )
 
 

@@ -36,7 +36,7 @@ from target.management.backup.restored_volumes import settle_volumes
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.reconcile.shared_catalog import SharedCatalog
-from target.management.reconcile.site_volume import VolumeDropIn
+from target.management.reconcile.site_volume import SiteVolume
 from target.management.setup.vault_settings import load_settings
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.runtime.background_tasks import RunningTasks
@@ -364,8 +364,8 @@ class Scheduler:
         self.snapshots: dict[str, _SnapshotJob] = {}
         self.backups: dict[str, BackupJob] = {}
         hidden = (each.name for each in reloader.config.volumes if each.pending is not None)
-        self._hidden_at_start = [VolumeDropIn(array, reloader, name) for name in hidden]
-        settings = load_settings(reloader.drop_ins.store)
+        self._hidden_at_start = [SiteVolume(array, reloader, name) for name in hidden]
+        settings = load_settings(reloader.files)
         self.vault_service = None if settings is None else VaultService(array, reloader, settings)
 
     async def start(self) -> None:

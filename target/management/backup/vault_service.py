@@ -15,19 +15,20 @@ from storage_model.backup.protocol import VolumeShape
 from storage_model.errors import UserError
 from storage_model.management.backup import ScheduleKind, ScheduleStatus
 from storage_model.management.catalog import VolumeSettings
+from storage_model.process.locations import SECRETS_DIRECTORY
 from storage_model.volume import SpaceExhausted
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.backup.vault import Vault, describe_point
 from target.configuration.lun_history import first_free
+from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import MAX_VOLUMES, Pending, check_name
 from target.management.backup.transport import VaultServer
-from target.management.reconcile.site_volume import VolumeDropIn
+from target.management.reconcile.site_volume import SiteVolume
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context, read_pem
 from target.snapshots.side_file import bitmap_bytes
-from target.state.drop_in_store import SECRETS_DIRECTORY
 
 log = logging.getLogger("pairvol.backup")
 
@@ -40,7 +41,7 @@ class VaultService:
 
     def __init__(self, array: Array, reloader: Reloader, settings: VaultSettings) -> None:
         self.settings = settings
-        self._store = reloader.drop_ins.store
+        self._store = reloader.files
         self._started_at = time.time()
         volumes, retention = _VaultVolumes(array, reloader), parse_retention(settings.keep, "keep")
         self.vault = Vault(
@@ -54,7 +55,7 @@ class VaultService:
         self._server = VaultServer(self.vault, tls, settings.secret)
 
     async def start(self) -> None:
-        await self._server.start(self.settings.token.address)
+        await self._server.start(self.settings.listen)
         log.info("vault: listening at %s; keeping %s", self.settings.token.address, self.settings.keep)
 
     async def stop(self) -> None:
@@ -87,7 +88,7 @@ class VaultService:
 
 
 class _VaultVolumes:
-    """The ``VaultStorage`` of an array. Its volumes are files in the state directory."""
+    """The ``VaultStorage`` of an array. Its volumes are files in the site's default directory."""
 
     def __init__(self, array: Array, reloader: Reloader) -> None:
         self._array = array
@@ -102,8 +103,8 @@ class _VaultVolumes:
                 used = {each.lun for each in self._reloader.config.volumes}
                 used |= {each.lun for each in self._reloader.lun_history}
                 settings = VolumeSettings(first_free(used, _FIRST_LUN, _FIRST_LUN), shape.size_bytes, shape.block)
-                path = await volume.choose_file(settings, None, is_trusted=True)
-                await volume.create(settings, {"file": str(path), "backup": name}, is_hidden=False)
+                path = await volume.choose_file(settings, None)
+                await volume.create_from_record(VolumeRecord(settings, Store(file=str(path)), backup=name))
             await self._array.volumes.require(volume.name).check_responds()
             await volume.grow(shape.size_bytes)
             return volume.name
@@ -128,11 +129,11 @@ class _VaultVolumes:
                     fix="keep fewer points with pairvol backup vault --keep, or use another vault",
                 )
 
-    def _list_candidates(self, name: str, volume: str) -> Iterator[VolumeDropIn]:
+    def _list_candidates(self, name: str, volume: str) -> Iterator[SiteVolume]:
         """Yield the possible vault volumes. A source volume that was replaced by a smaller one needs the next."""
         for number in count():
             suffix = sha256(f"{name}/{volume}/{number}".encode()).hexdigest()[:8]
-            yield VolumeDropIn(self._array, self._reloader, check_name(f"vault.{volume[:48]}.{suffix}", "volume"))
+            yield SiteVolume(self._array, self._reloader, check_name(f"vault.{volume[:48]}.{suffix}", "volume"))
 
     async def check_space(self, volume: str, length_bytes: int) -> None:
         try:
@@ -148,12 +149,12 @@ class _VaultVolumes:
         await self._array.volumes.stamp(volumes)
         for config in self._array.config.volumes:
             if config.backup == name and not self._array.snapshots.list_records(volume=config.name):
-                volume = VolumeDropIn(self._array, self._reloader, config.name)
+                volume = SiteVolume(self._array, self._reloader, config.name)
                 await volume.set_pending(Pending.REMOVE)
                 await volume.remove(should_erase=True)
 
 
-def _fits(volume: VolumeDropIn, backup: str, shape: VolumeShape) -> bool:
+def _fits(volume: SiteVolume, backup: str, shape: VolumeShape) -> bool:
     if (config := volume.config) is None:
         return True
     is_usable = config.backup == backup and config.pending is None

@@ -32,6 +32,7 @@ from target.array.snapshots.operations import check_consistent
 from target.backup.copier import Copier, measure_data
 from target.backup.images import SnapshotImage, VaultImage, VolumeImage
 from target.backup.transfer import download, explain_damage, temporary_snapshot
+from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import Pending, check_name
 from target.management.backup.restored_volumes import settle_volumes, show_volumes
 from target.management.backup.scheduler import describe_source, index_members
@@ -48,7 +49,7 @@ from target.management.commands.volume.add import (
 from target.management.commands.volume.facts import inspect_sites, open_volume
 from target.management.execution.context import Context, handles
 from target.management.execution.space import list_store_needs
-from target.management.reconcile.site_volume import VolumeDropIn
+from target.management.reconcile.site_volume import SiteVolume
 from target.volumes.store_access import access_store
 
 DOWNLOADED_PREFIX = "backup-"
@@ -130,7 +131,7 @@ async def _add_volumes(
         if names[shape] != point.name:
             plan += plan_inherited_backups(context, names[shape], [here])
     await context.present(plan)
-    volumes: dict[VolumeShape, VolumeDropIn] = {}
+    volumes: dict[VolumeShape, SiteVolume] = {}
     try:
         for shape in point.volumes:
             async with context.this_site():
@@ -148,14 +149,16 @@ async def _add_volumes(
 
 async def _create_hidden(
     context: Context, point: RecoveryPoint, shape: VolumeShape, request: PromoteRequest
-) -> VolumeDropIn:
+) -> SiteVolume:
     """Add an empty volume. Name and file are checked again, because the plan was made without the lock."""
     volume = open_volume(context, _choose_name(context, point, shape, request.new_name))
     path = await _choose_file(context, volume.name, shape, request.directory)
     settings = VolumeSettings(await choose_local_lun(context, volume.name), shape.size_bytes, shape.block)
     # Without --as, the volume succeeds one that had backups.
-    keys = {"file": str(path), "pending": Pending.RESTORE.value, "needs_backup": request.new_name is None or None}
-    await volume.create(settings, keys, is_hidden=True)
+    record = VolumeRecord(
+        settings, Store(file=str(path)), pending=Pending.RESTORE, needs_backup=request.new_name is None
+    )
+    await volume.create_from_record(record)
     return volume
 
 
@@ -184,7 +187,7 @@ async def _choose_file(context: Context, name: str, shape: VolumeShape, director
     if path is not None and await access_store(path, partial(os.path.lexists, path)):
         raise UserError(f"{path} exists", fix="choose another --directory, or another name with --as")
     settings = VolumeSettings(0, shape.size_bytes, shape.block)
-    return await open_volume(context, name).choose_file(settings, str(path) if path else None, is_trusted=True)
+    return await open_volume(context, name).choose_file(settings, str(path) if path else None)
 
 
 # In place

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from storage_model.errors import ErrorCode, UserError
 from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Catalog, Host, Reconfiguration, VolumeEntry
+from storage_model.process.locations import SECRETS_DIRECTORY
 from target.management.execution.context import Context, PeerSession, PeerUnavailable, Site, Wait
-from target.management.reconcile.host_drop_in import HOSTS_DROP_IN
 from target.management.reconcile.revocations import publish_outline
-from target.management.reconcile.shared_catalog import CATALOG_FILE, HOSTS, Progress
+from target.management.reconcile.shared_catalog import HOSTS, Progress
 from target.replication.link.interface import LinkDown
 from target.replication.witness.registers import StoreUnreachable
-from target.state.drop_in_store import SECRETS_DIRECTORY
+from target.state.site_files import CATALOG_FILE
 
 APPLY_SECONDS = 60.0
 """The time for which a command waits for the reconcilers, and holds its locks meanwhile."""
@@ -128,9 +128,12 @@ async def changing_catalog(
         if peer is None:
             await locks.aclose()
             await locks.enter_async_context(context.this_site())
-        if not shared.version.history and HOSTS_DROP_IN in context.drop_ins.documents:
+        record = context.record
+        if not shared.version.history and (
+            record.has_had_hosts or any(each.origin for each in record.volumes.values())
+        ):
             raise UserError(
-                "the catalog of this site is missing, so a change would remove its hosts",
+                "the catalog of this site is missing, so a change would forget its hosts and replicated volumes",
                 fix=f"connect the other site, or restore {SECRETS_DIRECTORY}/{CATALOG_FILE} from a backup",
             )
         yield CatalogChange(context, peer)

@@ -1,7 +1,8 @@
-"""The commands ``reload``, ``config show`` and ``site set --portal``. [IO]"""
+"""The commands ``reload``, ``config show``, and ``site set`` for one site's settings. [IO]"""
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 
 from storage_model.errors import UserError
 from storage_model.management.command import Request
@@ -9,20 +10,30 @@ from storage_model.management.configuration import (
     CONFIG_SHOW,
     PORTAL_SET,
     RELOAD,
+    STORE_SET,
+    WEB_SET,
     PortalSetRequest,
     PortalSetResult,
     ReloadResult,
+    StoreSetRequest,
+    StoreSetResult,
+    WebSetRequest,
+    WebSetResult,
 )
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
-from target.configuration.portals import DEFAULT_GROUP_TAG, all_portal_groups
+from target.configuration.portals import all_portal_groups
 from target.configuration.reload import describe_changes, volume_changes
-from target.configuration.schema import Document
+from target.configuration.schema import parse_address
+from target.configuration.site_record import DefaultStore
 from target.configuration.volume_files import keep_equivalent_paths
 from target.management.execution.context import Context, handles
+from target.management.setup.default_store import check_default_store, parse_default_store
+from target.management.setup.site_directory import SiteDirectory
+from target.volumes.store_access import access_store
 
 
 @handles(RELOAD)
@@ -58,36 +69,68 @@ async def show_config(context: Context, request: Request) -> JsonObject:
     return config_document(context.reloader.config)
 
 
+def _check_is_this_site(context: Context, site: str | None) -> None:
+    config = context.array.config
+    if site is not None and config.find_serial(site, "SITE") != config.serial:
+        raise UserError(f"this is {context.site}, not {site}", fix=f"run this command on the machine of {site}")
+
+
 @handles(PORTAL_SET)
 async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetResult:
-    """Make ``addresses`` the portals of the group ``tag``, or of the array's only group."""
-    if (
-        request.site is not None
-        and context.array.config.find_serial(request.site, "SITE") != context.array.config.serial
-    ):
-        _parse(request.addresses, default_port=0)  # do not refer the user to a site that would refuse them too
-        raise UserError(
-            f"this is {context.site}, not {request.site}", fix=f"run this command on the machine of {request.site}"
-        )
+    """Make ``addresses`` the portals of this site."""
+    _parse(request.addresses, default_port=0)  # do not refer the user to a site that would refuse them too
+    _check_is_this_site(context, request.site)
     async with context.this_site():
-        groups = _list_groups(context.array.config)
-        tag = next(iter(groups)) if request.tag is None and len(groups) == 1 else request.tag
-        if tag is None or tag not in groups:
-            raise UserError(f"choose a portal group with --tag; this array has {', '.join(map(str, groups))}")
-        addresses = _parse(request.addresses, groups[tag][0].port)
-        removed = tuple(str(address) for address in groups[tag] if address not in addresses)
-        actions = [f"accept logins at {address}" for address in addresses if address not in groups[tag]]
+        if (old := context.record.setup) is None:
+            problem = f"the portals are set in {context.reloader.config.source}"
+            raise UserError(problem, fix="edit them there, and run pairvol config reload")
+        new = replace(old, portals=_parse(request.addresses, old.portals[0].port))
+        config = await context.reloader.preview(lambda record: replace(record, setup=new))
+        if set(_list_groups(config)[new.portal_group_tag]) != set(map(new.localize, new.portals)):
+            problem = "the array runs with --portal, which overrides the portals"
+            raise UserError(problem, fix="restart it without that option")
+        removed = tuple(str(address) for address in old.portals if address not in new.portals)
+        actions = [f"accept logins at {address}" for address in new.portals if address not in old.portals]
         actions += [f"stop accepting logins at {address}; its sessions stay open" for address in removed]
         await context.present(Plan(tuple(actions)))
-        name = "portals" if context.drop_ins.read("site") is None else "site"
-        before = context.drop_ins.read(name)
-        await context.apply({name: _with_portals(before or {}, tag, list(map(str, addresses)))})
-        if _list_groups(context.array.config)[tag] != addresses:
-            await context.apply({name: before})
-            raise UserError(
-                "the array runs with --portal, which overrides the portals", fix="restart it without that option"
-            )
-    return PortalSetResult(context.site, tag, tuple(map(str, addresses)), removed)
+        await context.change_record(lambda record: replace(record, setup=new))
+    return PortalSetResult(context.site, tuple(map(str, new.portals)), removed)
+
+
+@handles(WEB_SET)
+async def set_web_ui(context: Context, request: WebSetRequest) -> WebSetResult:
+    """Serve this site's web UI at ``address``, or stop serving it."""
+    _check_is_this_site(context, request.site)
+    address = None if request.address is None else parse_address(request.address, "--http")
+    async with context.this_site():
+        directory = SiteDirectory(context.reloader.files.state_dir)
+        config = await context.reloader.preview(lambda record: replace(record, web_address=address))
+        if config.http.listen != address:
+            problem = f"the web UI is set by --http or in {config.source}"
+            raise UserError(problem, fix="remove that setting, and restart the array")
+        action = "stop the web UI" if address is None else f"serve the web UI at {address}"
+        await context.present(Plan(() if address == context.record.web_address else (action,)))
+        await asyncio.to_thread(directory.provide_web_password, address)
+        await context.change_record(lambda record: replace(record, web_address=address))
+    if address is None:
+        return WebSetResult(context.site, url=None, password_file=None)
+    return WebSetResult(context.site, f"http://{address}/", config.http.token_file)
+
+
+@handles(STORE_SET)
+async def set_default_store(context: Context, request: StoreSetRequest) -> StoreSetResult:
+    """Choose the place for the stores of this site's new volumes. Existing volumes stay where they are."""
+    _check_is_this_site(context, request.site)
+    store = parse_default_store(request.store, request.ceph_conf, request.ceph_user)
+    async with context.this_site():
+        state_dir = context.reloader.files.state_dir
+        await access_store(state_dir / store.directory, partial(check_default_store, store))
+        if store.directory == str(state_dir):
+            store = DefaultStore()
+        action = f"create the volumes of {context.site} in {store.describe()}"
+        await context.present(Plan(() if store == context.record.default_store else (action,)))
+        await context.change_record(lambda record: replace(record, default_store=store))
+    return StoreSetResult(context.site, store.describe())
 
 
 def _list_groups(config: ArrayConfig) -> dict[int, tuple[Address, ...]]:
@@ -110,11 +153,3 @@ def _parse(texts: tuple[str, ...], default_port: int) -> tuple[Address, ...]:
     if not addresses:
         raise UserError("a portal group needs at least one address", fix="give one with --portal")
     return addresses
-
-
-def _with_portals(document: Document, tag: int, portals: list[str]) -> Document:
-    if tag == DEFAULT_GROUP_TAG:
-        return document | {"array": document.get("array", {}) | {"portals": portals}}
-    groups = {group["tag"]: group for group in document.get("portal_groups", [])}
-    groups[tag] = groups.get(tag, {"tag": tag, "overlay": True}) | {"portals": portals}
-    return document | {"portal_groups": list(groups.values())}

@@ -11,7 +11,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Account, Catalog
 from storage_model.management.command import Request
 from storage_model.management.grants import (
     GRANT_LIST,
@@ -22,25 +21,16 @@ from storage_model.management.grants import (
     GrantListResult,
     GrantRevokeRequest,
     GrantRevokeResult,
-    GrantRotateRequest,
     GrantRotateResult,
 )
 from storage_model.management.plan import Plan
 from storage_model.options.secret import SecretSource
-from target.management.commands.catalog_change import changing_catalog
+from storage_model.process.locations import SECRETS_DIRECTORY
+from target.configuration.derivation import NOBODY, WEB_PASSWORD
 from target.management.execution.context import Context, PeerUnavailable, handles, step
-from target.management.reconcile.admin_account import ADMIN, apply_admin
-from target.management.reconcile.host_drop_in import NOBODY
 from target.management.setup.greeting import format_fingerprint
-from target.management.setup.site_directory import (
-    ADMIN_SECRET,
-    ADMIN_USER,
-    WEB_PASSWORD,
-    SiteDirectory,
-    generate_secret,
-)
+from target.management.setup.site_directory import SiteDirectory
 from target.network.certificates import is_self_signed, list_expiry_dates
-from target.state.drop_in_store import SECRETS_DIRECTORY
 
 
 @handles(GRANT_LIST)
@@ -73,7 +63,7 @@ async def _list_tokens(context: Context) -> list[Grant]:
     config, peer = context.array.config, context.array.peer
     if config.state_dir is None:
         return []
-    record = await asyncio.to_thread(SiteDirectory(Path(config.state_dir)).load_record)
+    record = await asyncio.to_thread(SiteDirectory(Path(config.state_dir)).load_joins)
     grants = []
     for token in record.issued:
         is_open = token.outage is None if peer is None else not token.has_outage_ended(peer.generation.own)
@@ -89,11 +79,9 @@ async def _list_link_certificates(context: Context) -> list[Grant]:
     peer, config = context.array.peer, context.array.config
     if peer is None or (tls := peer.link.tls) is None:
         return []
-    is_generated = await asyncio.to_thread(is_self_signed, tls.certificate)
-    owners = dict.fromkeys(tls.trusted, config.peer_site_name if is_generated else "CA") | {
-        tls.certificate: context.site
-    }
-    rotate = "pairvol site rekey link" if is_generated else ""
+    is_direct = await asyncio.to_thread(is_self_signed, tls.certificate)
+    owners = dict.fromkeys(tls.trusted, config.peer_site_name if is_direct else "CA") | {tls.certificate: context.site}
+    rotate = "" if context.record.setup is None else "pairvol site rekey link"
     return [
         Grant(GrantKind.LINK, owner, format_fingerprint(certificate), rotate, expires_at=expiry.timestamp())
         for certificate, owner in owners.items()
@@ -107,8 +95,7 @@ def _list_accounts(context: Context) -> Iterator[Grant]:
     for rule in config.access:
         detail = "no CHAP" if rule.chap is None else f"CHAP user {rule.chap.user}{', mutual' if rule.mutual else ''}"
         if rule.admin:
-            is_generated = rule.chap is not None and _is_generated(context, rule.chap.secret, ADMIN_SECRET)
-            yield Grant(GrantKind.ADMIN, rule.initiator, detail, "pairvol site rekey admin" if is_generated else "")
+            yield Grant(GrantKind.ADMIN, rule.initiator, detail)
         elif config.state_dir is not None and rule.initiator in context.catalog.version.catalog.hosts:
             rotate = f"pairvol host set {rule.initiator} --new-secret" if rule.chap else ""
             yield Grant(GrantKind.HOST, rule.initiator, detail, rotate, f"pairvol host remove {rule.initiator}")
@@ -168,39 +155,22 @@ def _is_generated(context: Context, source: SecretSource, name: str) -> bool:
 
 
 def _secret_path(context: Context, name: str) -> Path:
-    return context.drop_ins.store.state_dir.absolute() / SECRETS_DIRECTORY / name
+    return context.reloader.files.state_dir.absolute() / SECRETS_DIRECTORY / name
 
 
 @handles(GRANT_ROTATE)
-async def rotate(context: Context, request: GrantRotateRequest) -> GrantRotateResult:
-    """Replace the administrator's secret at both sites, or the password of this site's web UI."""
-    if not any(grant.kind == request.name and grant.rotate for grant in _list_accounts(context)):
+async def rotate(context: Context, request: Request) -> GrantRotateResult:
+    """Replace the password of this site's web UI."""
+    if not any(grant.kind is GrantKind.WEB and grant.rotate for grant in _list_accounts(context)):
         raise UserError(
-            f"{context.site} has no {request.name} secret that pairvol has generated",
+            f"{context.site} has no web secret that pairvol has generated",
             fix="to change a secret of a hand-written file, edit its file and run pairvol config reload",
         )
-    if request.name == "web":
-        async with context.this_site():
-            await context.present(Plan((f"replace the password of the web UI at {context.site}",)))
-            await context.drop_ins.write_secret(WEB_PASSWORD, generate_secret().encode())
-            await context.apply({})
-        return GrantRotateResult((context.site,), str(_secret_path(context, WEB_PASSWORD)))
-    async with changing_catalog(context, needs_peer=False) as change:
-        action = "replace the administrator's secret, and end the sessions of remote pairvol commands"
-        await context.present(Plan((action,)))
-        await change.commit(_with_new_admin_secret, ADMIN)
-    sites = tuple(site.site for site in change.sites)
-    return GrantRotateResult(sites, str(_secret_path(context, ADMIN_SECRET)), change.absent_site)
-
-
-async def replace_admin_secret(context: Context) -> None:
-    """Replace the administrator's secret, because a retired site has it. Raises UserError."""
-    await context.catalog.change(_with_new_admin_secret)
-    await apply_admin(context.array, context.reloader, context.catalog.version.catalog)  # a pass may wait for a disk
-
-
-def _with_new_admin_secret(catalog: Catalog) -> Catalog:
-    return replace(catalog, admin=Account(ADMIN_USER, generate_secret()))
+    async with context.this_site():
+        await context.present(Plan((f"replace the password of the web UI at {context.site}",)))
+        await asyncio.to_thread(SiteDirectory(context.reloader.files.state_dir).replace_web_password)
+        await context.reloader.reapply()
+    return GrantRotateResult(context.site, str(_secret_path(context, WEB_PASSWORD)))
 
 
 @handles(GRANT_REVOKE)
@@ -213,8 +183,8 @@ async def revoke(context: Context, request: GrantRevokeRequest) -> GrantRevokeRe
                 fix="pairvol site list --credentials shows the command that revokes each grant",
             )
         await context.present(Plan((f"revoke the token {request.name}",)))
-        directory = SiteDirectory(context.drop_ins.store.state_dir)
-        record = await asyncio.to_thread(directory.load_record)
+        directory = SiteDirectory(context.reloader.files.state_dir)
+        record = await asyncio.to_thread(directory.load_joins)
         issued = [token for token in record.issued if token.name != request.name]
-        await asyncio.to_thread(directory.save_record, replace(record, issued=issued))
+        await asyncio.to_thread(directory.save_joins, replace(record, issued=issued))
     return GrantRevokeResult(request.name, context.site)

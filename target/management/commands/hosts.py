@@ -41,13 +41,13 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, 
 from target.array.portals import list_portals
 from target.configuration.access import MAX_RULES, check_chap_user, parse_network
 from target.configuration.config import check_iqn
+from target.configuration.derivation import NOBODY
 from target.events.history import select_events
 from target.iscsi.access import AccessRule
 from target.iscsi.transport import PortalConnection
 from target.management.commands.catalog_change import CatalogChange, changing_catalog
 from target.management.execution.context import Context, PeerUnavailable, handles, step
-from target.management.reconcile.host_drop_in import NOBODY, check_rules_can_change
-from target.management.reconcile.site_volume import VolumeDropIn
+from target.management.reconcile.site_volume import SiteVolume
 
 log = logging.getLogger("pairvol.management")
 
@@ -99,7 +99,10 @@ def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
 @step("host.inspect", is_read_only=True)
 async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
     config, units, logged_in = context.reloader.config, context.array.units, tuple(sorted(list_sessions(context)))
-    check_rules_can_change(config)
+    if any(rule.origin.source.startswith("--access") for rule in config.access):
+        raise UserError(
+            "the array's --access options replace all other rules", fix="move them to its configuration file"
+        )
     known = (volume for volume in config.volumes if volume.lun in units and volume.backup is None)
     passive = {pair.volume for pair in config.pairs if not pair.is_stretched}
     volumes = tuple(
@@ -120,7 +123,7 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
             texts.append(f"{name}, which is logged in at {context.site}, {cause}")
     catalog = context.catalog.version.catalog
     granted = catalog.list_host_volumes(catalog.hosts.get(name, Host()), context.array.config.serial)
-    for volume in (VolumeDropIn(context.array, context.reloader, each) for each in granted):
+    for volume in (SiteVolume(context.array, context.reloader, each) for each in granted):
         if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts():
             texts.append(f"{name} loses volume {volume.name}, on which it keeps a reservation or registration")
     for record in context.array.snapshots.list_records() if request.host is None else ():

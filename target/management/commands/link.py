@@ -10,14 +10,10 @@ listens:
 
 import asyncio
 import errno
-import re
-import secrets
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
-from typing import Annotated
-
-from msgspec import Meta
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
@@ -38,7 +34,8 @@ from storage_model.management.plan import Plan
 from storage_model.options.address import Address, is_wildcard_address, split_address
 from storage_model.pair.states import FenceLevel, PairState
 from target.array.peer import Peer
-from target.configuration.remote_copy import LinkTlsConfig, RemoteCopyConfig
+from target.configuration.remote_copy import RemoteCopyConfig
+from target.configuration.site_record import Setup
 from target.management.execution.context import (
     Context,
     PeerSession,
@@ -49,19 +46,12 @@ from target.management.execution.context import (
     step,
 )
 from target.management.setup.greeting import fetch_greeting, format_fingerprint
-from target.network.certificates import is_self_signed
 from target.replication.control.first_contact import Hold
 from target.replication.link.tls import LinkTls, generate_certificate
-from target.state.drop_in_store import SECRETS_DIRECTORY
 
 CONNECT_WAIT_SECONDS = 3.0
 RESYNC_WAIT_SECONDS = 30.0
 _POLL_SECONDS = 0.05
-
-_TAG = "[0-9a-f]{8}"
-"""The random part of the names of the files that one attempt writes."""
-GENERATED_FILES = re.compile(rf"link-{_TAG}[.-].*")
-_SETUP_FILES = re.compile(r"link\.(crt|key)|link-peer\.crt")
 
 
 class _Probe(Message, frozen=True):
@@ -76,17 +66,10 @@ class _AddressRequest(Request, frozen=True):
     keep_previous: bool = False
 
 
-class _Attempt(Request, frozen=True):
-    """One attempt to change the certificates."""
+class _CertificatesRequest(Request, frozen=True):
+    """The certificates of the other site, in PEM format."""
 
-    tag: Annotated[str, Meta(pattern=rf"\A{_TAG}\Z")]
-
-
-class _Offer(_Attempt, frozen=True):
-    """An array's new certificate, and the one that it uses, in PEM format."""
-
-    certificate: str
-    in_use: str
+    certificates: tuple[str, ...]
 
 
 def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
@@ -96,23 +79,12 @@ def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
     return peer, config
 
 
-async def change_link(context: Context, **keys: str | None) -> None:
-    """Set keys of ``[remote_copy]`` in the link's drop-in, or remove those that are None, and reload."""
-    check_not_overridden(context, keys)
-    document = context.drop_ins.read("link") or {}
-    table = {key: value for key, value in (document.get("remote_copy", {}) | keys).items() if value is not None}
-    await context.apply({"link": document | {"remote_copy": table}})
-
-
-def check_not_overridden(context: Context, keys: Iterable[str]) -> None:
-    """Raise UserError if a drop-in that is merged after the link's sets one of these ``[remote_copy]`` keys."""
-    for name, document in context.drop_ins.documents.items():
-        for key in document.get("remote_copy", {}).keys() & keys if name > "link" else ():
-            raise UserError(
-                f"{context.drop_ins.store.directory / name}.toml overrides remote_copy.{key}, so a change would have"
-                " no effect",
-                fix="move the key to a file whose name sorts before link.toml, and run pairvol config reload",
-            )
+def require_setup(context: Context, fix: str = "edit it there at both sites, and run pairvol config reload") -> Setup:
+    """Return the setup of a site that has a peer. Raises UserError, with ``fix``, if the link is hand-written."""
+    require_link(context)
+    if (setup := context.record.setup) is None:
+        raise UserError(f"[remote_copy] is in {context.reloader.config.source}", fix=fix)
+    return setup
 
 
 async def _probe_link(context: Context, peer: PeerSession) -> _Probe:
@@ -145,6 +117,7 @@ async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
 async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
     """Change the link address of a site at both arrays or, if the link is down, at this one."""
     (peer, _), is_here = require_link(context), request.name is None or is_this_site(context, request.name)
+    require_setup(context)
     other = context.array.config.peer_site_name
     site = context.site if is_here else other
     if peer.rpc is None:
@@ -177,7 +150,8 @@ def is_this_site(context: Context, name: str) -> bool:
 def _parse_new_address(context: Context, text: str, *, is_here: bool) -> Address:
     """Return the new address of the moving site, which keeps its port by default. Raises UserError."""
     config, (_, link) = context.array.config, require_link(context)
-    current, taken = (link.listen, link.peer) if is_here else (link.peer, link.listen)
+    own = require_setup(context).link_address
+    current, taken = (own, link.peer) if is_here else (link.peer, own)
     address = _parse(text, current.port)
     if address == taken:
         other = config.peer_site_name if is_here else config.site_name
@@ -221,9 +195,9 @@ async def _move_at_both_sites(context: Context, session: PeerSession, address: s
 
 @step("link.check_address", is_read_only=True)
 async def check_address(context: Context, request: _AddressRequest) -> None:
-    """Raise UserError unless this machine has the address. With a wildcard listener, it may be that of a NAT."""
+    """Raise UserError unless this machine has the address, or is behind NAT."""
     address = _parse(request.address)
-    if not is_wildcard_address(require_link(context)[1].listen.host):
+    if not require_setup(context).listen_host:
         try:
             server = await asyncio.get_running_loop().create_server(
                 asyncio.Protocol, address.host, 0, start_serving=False
@@ -238,14 +212,13 @@ async def check_address(context: Context, request: _AddressRequest) -> None:
 
 @step("link.set_listen")
 async def set_listen(context: Context, request: _AddressRequest) -> str:
-    """Listen on the address; a wildcard listener only takes its port. Return the previous address."""
-    previous, address = require_link(context)[1].listen, split_address(request.address)
-    if is_wildcard_address(previous.host):
-        address = Address(previous.host, address.port)
-    if require_link(context)[0].link.is_dialer and address.port != previous.port:
-        await _check_port_is_free(address)
-    await change_link(context, listen=str(address))
-    return str(previous)
+    """Make the address that of this site, and return the previous one. Behind NAT, the local address stays."""
+    old = require_setup(context)
+    new = replace(old, link_address=split_address(request.address))
+    if require_link(context)[0].link.is_dialer and new.local_link_address.port != old.local_link_address.port:
+        await _check_port_is_free(new.local_link_address)
+    await context.change_record(lambda record: replace(record, setup=new))
+    return str(old.link_address)
 
 
 async def _check_port_is_free(address: Address) -> None:
@@ -262,8 +235,11 @@ async def set_peer(context: Context, request: _AddressRequest) -> str:
     """Connect to the address. Return the previous address, which ``keep_previous`` keeps as a second."""
     (peer, config), address = require_link(context), split_address(request.address)
     previous = Address(*peer.link.reached_address) if peer.link.is_dialer and peer.link.is_up else config.peer
-    is_kept = request.keep_previous and previous != address
-    await change_link(context, peer=str(address), second_peer=str(previous) if is_kept else None)
+    second = previous if request.keep_previous and previous != address else None
+    require_setup(context)
+    await context.change_record(
+        lambda record: record.with_peer(lambda other: replace(other, address=address, second_address=second))
+    )
     return str(previous)
 
 
@@ -308,12 +284,12 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
 async def rekey(context: Context, request: Request) -> LinkRekeyResult:
     """Replace the link's certificates and private keys. The private keys stay at their sites.
 
-    Each step runs at both arrays before the next begins, and is one atomic change of the link's drop-in. The arrays
+    Each step runs at both arrays before the next begins, and is one atomic change of the site record. The arrays
     therefore accept each other after a crash at any point, and a new attempt can start from any of these states.
 
-    1. *accept*: accept the peer's new certificate besides the one that it uses.
+    1. *generate*, and *accept*: accept the peer's new certificate besides the one that it uses.
     2. *switch*: use the new certificate.
-    3. *finish*, after a successful probe: accept only the peer's new certificate, and delete the old files.
+    3. *accept*, after a successful probe: accept only the peer's new certificate.
     """
     async with context.both_sites() as peer:
         sites: tuple[Site, ...] = peer, context
@@ -321,21 +297,20 @@ async def rekey(context: Context, request: Request) -> LinkRekeyResult:
             await site.run(check_rekey, Request())
         await context.present(Plan(tuple(f"replace the link certificate and key of {site.site}" for site in sites)))
         context.progress("exchanging new credentials")
-        attempt = _Attempt(secrets.token_hex(4))
-        offers = [await site.run(generate, attempt) for site in sites]
+        offers = [await site.run(generate, Request()) for site in sites]
         for site, offer in zip(sites, reversed(offers), strict=True):
             await site.run(accept, offer)
         context.progress("switching to the new credentials")
         for site in sites:
-            await site.run(switch, attempt)
+            await site.run(switch, Request())
         if error := (await _probe_link(context, peer)).error:
             raise UserError(
                 f"a test connection failed: {error}; the old credentials are still accepted",
                 fix="fix the cause, and repeat pairvol site rekey link",
             )
         context.progress("revoking the old credentials")
-        for site in sites:
-            await site.run(finish, attempt)
+        for site, offer in zip(sites, reversed(offers), strict=True):
+            await site.run(accept, _CertificatesRequest(offer.certificates[:1]))
         await _probe_link(context, peer)
     return LinkRekeyResult((context.site, peer.site))
 
@@ -347,85 +322,63 @@ async def trust(context: Context, request: LinkTrustRequest) -> LinkTrustResult:
     An outdated array also replaces its own certificate, so that the peer need not accept one that it has revoked.
     """
     async with context.this_site():
-        (peer, link), tls = require_link(context), await _require_generated_certificate(context)
+        peer, link = require_link(context)
+        tls = _require_generated_certificate(context)
         name, answer = context.array.config.peer_site_name, await fetch_greeting(link.peer)
         if answer is None:
             raise UserError(f"{name} does not answer at {link.peer}", fix="start its array, and repeat the command")
         greeting, certificate = answer
         if greeting.identity != peer.identity or format_fingerprint(certificate) != request.fingerprint.lower():
             raise UserError(f"{name} does not present that certificate", fix="see pairvol health at both sites")
-        is_new, attempt = certificate not in tls.trusted, _Attempt(secrets.token_hex(4))
+        is_new = certificate not in tls.trusted
         is_renewed = is_new and peer.first_contact.hold is Hold.OUTDATED
         actions = [f"accept only the certificate {request.fingerprint} from {name}"] if is_new else []
         actions += [f"replace the link certificate and key of {context.site}"] if is_renewed else []
         await context.present(Plan(tuple(actions)))
         if is_renewed:
-            await context.run(generate, attempt)
-            await context.run(switch, attempt)
+            await context.run(generate, Request())
+            await context.run(switch, Request())
         if is_new:
-            pem = ssl.DER_cert_to_PEM_cert(certificate)
-            await context.drop_ins.write_secret(f"link-{attempt.tag}-peer.crt", pem.encode())
-            await context.run(finish, attempt)
-        own = format_fingerprint((await _require_generated_certificate(context)).certificate)
+            await context.run(accept, _CertificatesRequest((ssl.DER_cert_to_PEM_cert(certificate),)))
+        own = format_fingerprint(_require_generated_certificate(context).certificate)
     return LinkTrustResult(name, None if own in greeting.trusted else f"pairvol site set --trust {own}")
 
 
-async def _require_generated_certificate(context: Context) -> LinkTls:
+def _require_generated_certificate(context: Context) -> LinkTls:
     """Return the link's credentials. Raises UserError unless a command can replace them."""
-    if (tls := require_link(context)[0].link.tls) is None:
-        raise UserError(
-            "the link has no certificates to replace", fix="add them to [remote_copy], and run pairvol config reload"
-        )
-    if not await asyncio.to_thread(is_self_signed, tls.certificate):
-        raise UserError(
-            "the link's certificate is from your own CA",
-            fix="at each site, replace the files remote_copy.certificate_file and remote_copy.private_key_file, and run"
-            " pairvol config reload",
-        )
-    check_not_overridden(context, LinkTlsConfig._fields)
+    require_setup(context, "at each site, replace the files that it names, and run pairvol config reload")
+    tls = require_link(context)[0].link.tls
+    assert tls is not None
     return tls
 
 
 @step("link.check_rekey", is_read_only=True)
 async def check_rekey(context: Context, request: Request) -> None:
     """Raise UserError unless this array can take part in ``site rekey link``."""
-    await _require_generated_certificate(context)
-    if not require_link(context)[0].link.is_encrypted:
-        raise UserError(
-            "the established connection predates the link's credentials", fix="run pairvol site reconnect first"
-        )
+    _require_generated_certificate(context)
 
 
 @step("link.generate")
-async def generate(context: Context, request: _Attempt) -> _Offer:
-    """Store a new key and certificate, which are not used yet."""
-    tls = await _require_generated_certificate(context)
+async def generate(context: Context, request: Request) -> _CertificatesRequest:
+    """Store a new key and certificate, which are not used yet. Return that certificate, and then the one in use."""
+    in_use = require_setup(context).key_pair
     new = await asyncio.to_thread(generate_certificate, context.array.config.serial)
-    await context.drop_ins.write_secret(f"link-{request.tag}.crt", new.certificate.encode())
-    await context.drop_ins.write_secret(f"link-{request.tag}.key", new.private_key.encode())
-    return _Offer(request.tag, new.certificate, ssl.DER_cert_to_PEM_cert(tls.certificate))
+    await context.change_record(lambda record: record.with_setup(lambda setup: replace(setup, next_key_pair=new)))
+    return _CertificatesRequest((new.certificate, in_use.certificate))
 
 
 @step("link.accept")
-async def accept(context: Context, request: _Offer) -> None:
-    """Accept both certificates of the peer."""
-    write = context.drop_ins.write_secret
-    await write(f"link-{request.tag}-peer.crt", request.certificate.encode())
-    both = await write(f"link-{request.tag}-peer-both.crt", (request.certificate + request.in_use).encode())
-    await change_link(context, ca_file=both)
+async def accept(context: Context, request: _CertificatesRequest) -> None:
+    """Accept only these certificates of the peer."""
+    require_setup(context)
+    await context.change_record(
+        lambda record: record.with_peer(lambda peer: replace(peer, certificates=request.certificates))
+    )
 
 
 @step("link.switch")
-async def switch(context: Context, request: _Attempt) -> None:
-    """Use the new certificate."""
-    prefix = f"{SECRETS_DIRECTORY}/link-{request.tag}"
-    await change_link(context, certificate_file=f"{prefix}.crt", private_key_file=f"{prefix}.key")
-
-
-@step("link.finish")
-async def finish(context: Context, request: _Attempt) -> None:
-    """Accept only the peer's new certificate, and delete the files that are no longer used."""
-    await change_link(context, ca_file=f"{SECRETS_DIRECTORY}/link-{request.tag}-peer.crt")
-    await context.reloader.remove_unused_secrets(GENERATED_FILES)
-    if context.drop_ins.read("site") is not None:
-        await context.reloader.remove_unused_secrets(_SETUP_FILES)
+async def switch(context: Context, request: Request) -> None:
+    """Use the new certificate, and discard the old key."""
+    old = require_setup(context)
+    new = replace(old, key_pair=old.next_key_pair or old.key_pair, next_key_pair=None)
+    await context.change_record(lambda record: replace(record, setup=new))

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import PurePath
 
 from storage_model.errors import UserError
@@ -26,25 +27,9 @@ from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
 from target.array.peer import Peer
 from target.array.portals import list_portals
 from target.configuration.config import ArrayConfig
-from target.configuration.schema import Document
-from target.management.commands.grants import replace_admin_secret
-from target.management.commands.link import (
-    GENERATED_FILES,
-    check_not_overridden,
-    is_this_site,
-    wait_until,
-)
+from target.management.commands.link import is_this_site, require_setup, wait_until
 from target.management.execution.context import Context, handles, require_second_site, step
-from target.management.setup.site_directory import (
-    CERTIFICATE,
-    PEER_CERTIFICATE,
-    PRIVATE_KEY,
-    Outage,
-    SetupRecord,
-    SiteDirectory,
-    read_file,
-)
-from target.network.certificates import is_self_signed
+from target.management.setup.site_directory import Joins, Outage, SiteDirectory
 from target.replication.control.first_contact import Hold
 
 
@@ -54,7 +39,7 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
     async with context.this_site():
         config, peer = context.reloader.config, _require_other_site(context, request.name)
         assert config.remote_copy is not None
-        lost, tls = config.peer_site_name, config.remote_copy.tls
+        lost = config.peer_site_name
         if peer.link.is_up and await _is_rebuilding(context, peer):
             await context.present(Plan())
             return SiteReplaceResult(lost, context.site, "rebuilding")
@@ -64,20 +49,16 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
             for name, cause in unusable.items()
         )
         retirement = f"lock the old machine of {lost} out, and copy the replicated volumes to the new one"
-        site = context.drop_ins.read("site")
-        if site is None or tls is None or not await _needs_token(peer):
+        setup = context.record.setup
+        if setup is None or peer.replacement.has_candidate:  # an empty array already has the link's credentials
             _check_array_is_waiting(peer, lost)
             await context.present(Plan((retirement,), losses))
             await accept_replacement(context)
             return SiteReplaceResult(lost, context.site, "rebuilding", vaults=_list_vaults(context))
-        check_not_overridden(context, ("peer", "ca_file"))
-        actions = (f"issue a token, whose use will {retirement}", "replace the administrator's secret at that time")
-        await context.present(Plan(actions, losses))
-        directory = SiteDirectory(context.drop_ins.store.state_dir)
-        certificate = (await asyncio.to_thread(read_file, tls.certificate_file)).decode()
-        outage = Outage(peer.generation.own, tuple(unusable))
-        token = await asyncio.to_thread(directory.issue_token, site, config.remote_copy.listen, certificate, outage)
-    paired = filter(config.is_paired, config.volumes)
+        await context.present(Plan((f"issue a token, whose use will {retirement}",), losses))
+        directory = SiteDirectory(context.reloader.files.state_dir)
+        token = await asyncio.to_thread(directory.issue_token, setup, Outage(peer.generation.own, tuple(unusable)))
+    paired = [volume for volume in config.volumes if volume.is_managed and config.is_paired(volume)]
     external = tuple(volume.name for volume in paired if volume.file is None or PurePath(volume.file).is_absolute())
     address = config.remote_copy.peer
     return SiteReplaceResult(
@@ -102,8 +83,12 @@ async def list_sites(context: Context, request: Request) -> SiteListResult:
 
 @step("site.describe", is_read_only=True)
 async def describe_site(context: Context, request: Request) -> ListedSite:
-    config, portals = context.array.config, tuple(portal.address for portal in list_portals(context.array))
-    return ListedSite(context.site, str(config.remote_copy.listen) if config.remote_copy else "", config.iqn, portals)
+    config = context.array.config
+    setup = context.record.setup
+    link_address = config.remote_copy and (config.remote_copy.listen if setup is None else setup.link_address)
+    portals = tuple(portal.address for portal in list_portals(context.array))
+    store = context.record.default_store.describe()
+    return ListedSite(context.site, str(link_address or ""), config.iqn, portals, store)
 
 
 @handles(SITE_REMOVE)
@@ -112,35 +97,23 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
     async with context.this_site():
         config, peer = context.reloader.config, _require_other_site(context, request.name)
         assert config.remote_copy is not None
-        name, serial, link = config.peer_site_name, config.remote_copy.peer_serial, context.drop_ins.read("link")
-        if link is None or context.drop_ins.read("site") is None:
-            fix = "remove the pairs there and run pairvol config reload, and then do the same with [remote_copy]"
-            raise UserError("[remote_copy] is in a hand-written file", fix=fix)
+        name = config.peer_site_name
+        serial = config.remote_copy.peer_serial
+        require_setup(context, "remove the pairs there and run pairvol config reload, and then do the same with it")
         if volumes := [pair.volume for pair in config.pairs]:
             fix = f"for each, at the site of its primary, first run pairvol volume set {volumes[0]} --local --force"
             raise UserError(f"volumes are still replicated to {name}: {list_names(volumes)}", fix=fix)
-        actions = f"lock {name} out, and remove the link", "replace the administrator's secret"
         loss = Loss(LossKind.REDUNDANCY, f"no volume could be replicated until an empty site joins in place of {name}")
-        await context.present(Plan(actions, (loss,)))
+        await context.present(Plan((f"lock {name} out, and remove the link",), (loss,)))
         vaults = _list_vaults(context)
         with context.job.protected():
-            await asyncio.to_thread(_prepare_next_join, SiteDirectory(context.drop_ins.store.state_dir), link)
+            await asyncio.to_thread(SiteDirectory(context.reloader.files.state_dir).save_joins, Joins())  # voids tokens
             await peer.replacement.retire_peer()
-            peer.link.reconnect(f"{context.site} has removed {name}")  # so that it never receives the new secret
+            peer.link.reconnect(f"{context.site} has removed {name}")
             await context.catalog.change(lambda catalog: catalog.without_site(serial))
-            await replace_admin_secret(context)
             await context.array.metadata.delete_peer_identity()
-            await context.apply({"link": None})
-            await context.drop_ins.write_secret(PEER_CERTIFICATE, None)
-            await context.reloader.remove_unused_secrets(GENERATED_FILES)
+            await context.change_record(lambda record: record.with_setup(lambda setup: replace(setup, peer=None)))
     return SiteRemoveResult(name, context.site, vaults)
-
-
-def _prepare_next_join(directory: SiteDirectory, link: Document) -> None:
-    """Store the address and certificate of ``link`` where ``pairvol site token`` finds them, and void all tokens."""
-    own = directory.load_link_certificate(link["remote_copy"])
-    directory.store_secrets([(PRIVATE_KEY, own.private_key.encode()), (CERTIFICATE, own.certificate.encode())])
-    directory.save_record(SetupRecord(listen=link["remote_copy"]["listen"]))
 
 
 def _require_other_site(context: Context, name: str) -> Peer:
@@ -151,18 +124,11 @@ def _require_other_site(context: Context, name: str) -> Peer:
     return peer
 
 
-async def _needs_token(peer: Peer) -> bool:
-    """Return False if an empty array already has the link's credentials, or if they are from the operator's CA."""
-    if peer.replacement.has_candidate or peer.link.tls is None:
-        return False
-    return await asyncio.to_thread(is_self_signed, peer.link.tls.certificate)
-
-
 async def _is_rebuilding(context: Context, peer: Peer) -> bool:
     """Return True if the connected peer is a replacement that does not have all data yet."""
     if any(replica.record.committed.should_rebuild for replica in peer.replicas):
         return True
-    record = await asyncio.to_thread(SiteDirectory(context.drop_ins.store.state_dir).load_record)
+    record = await asyncio.to_thread(SiteDirectory(context.reloader.files.state_dir).load_joins)
     is_new = any(each.outage and each.used_by and time.time() < each.expires_at for each in record.issued)
     return is_new and any(replica.state is PairState.COPY for replica in peer.replicas)
 

@@ -15,13 +15,12 @@ from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, Witnes
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter
 from target.configuration.credentials import load_witness
-from target.configuration.drop_ins import merge_drop_ins
-from target.configuration.schema import Document
+from target.configuration.derivation import derive_witness
 from target.configuration.witness import parse_witness
 from target.management.commands.catalog_change import changing_catalog
 from target.management.commands.link import require_link, wait_until
 from target.management.execution.context import Context, PeerUnavailable, handles, step
-from target.management.reconcile.witness_drop_in import WITNESS, render_witness, storing_files
+from target.management.reconcile.shared_catalog import WITNESS
 from target.replication.witness.registers import StoreUnreachable
 
 PROTECTION_WAIT_SECONDS = 30.0
@@ -49,6 +48,9 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
                 fix="edit [witness] at both sites and run pairvol config reload, or set up TLS for the link first",
             )
         urls = parse_witness(WITNESS_SET.name, {"endpoints": list(request.endpoints)}).urls
+        request = replace(request, endpoints=tuple(urls))
+        for site in change.sites:
+            await site.run(check_not_hand_written, Request())
         action = f"test {', '.join(urls)} from both sites, and make it their witness"
         pause = "suspend automatic failover until both sites use it"
         await context.present(Plan((action, pause) if context.array.config.witness else (action,)))
@@ -84,9 +86,7 @@ async def remove_witness(context: Context, request: Request) -> WitnessResult:
     async with changing_catalog(context, needs_peer=peer is not None) as change:
         await context.present(plan := sum([await site.run(plan_removal, request) for site in change.sites], Plan()))
         if plan.actions:
-            await change.commit(lambda catalog: replace(catalog, witness=WitnessSettings(())), WITNESS)
-        for site in change.sites:
-            await site.run(plan_removal, request)  # reports a hand-written witness that the drop-in was hiding
+            await change.commit(lambda catalog: replace(catalog, witness=None), WITNESS)
 
     def is_unused() -> bool:
         replicas = () if peer is None else peer.replicas
@@ -103,11 +103,18 @@ async def plan_removal(context: Context, request: Request) -> Plan:
     config = context.reloader.config
     if config.witness is None:
         return Plan()
-    if context.drop_ins.read(WITNESS) is None:
-        raise UserError("[witness] is in a hand-written file", fix="remove it there, and run pairvol config reload")
+    await context.run(check_not_hand_written, request)
     stretched = ", ".join(pair.volume for pair in config.pairs if pair.is_stretched)
     loss = Loss(LossKind.REDUNDANCY, f"{stretched} would no longer fail over automatically")
     return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if stretched else ())
+
+
+@step("witness.check", is_read_only=True)
+async def check_not_hand_written(context: Context, request: Request) -> None:
+    """Raise UserError if this array's file has a witness, which no command changes."""
+    if "witness" in context.reloader.sources.file:
+        problem = f"[witness] is in {context.reloader.config.source}"
+        raise UserError(problem, fix="change or remove it there, and run pairvol config reload")
 
 
 @step("witness.test")
@@ -116,26 +123,23 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
 
     Raises UserError if no endpoint works, if the key has another value, or if the endpoints are not one cluster.
     """
-    table, files = render_witness(context.array.config, request.settings, request.write)
-    async with storing_files(context.reloader, files):
-        return await _test(context, table, write=request.write, expect=request.expect)
-
-
-async def _test(context: Context, table: Document, *, write: str, expect: str | None) -> list[str]:
-    config, (_, link) = context.array.config, require_link(context)
-    resolved = merge_drop_ins({}, {"witness": {"witness": table}}, str(context.drop_ins.store.state_dir.absolute()))
-    client = await asyncio.to_thread(load_witness, parse_witness("witness set", resolved["witness"]), link.peer.host)
+    config = context.array.config
+    _, link = require_link(context)
+    if (witness := derive_witness(request.settings)) is None:
+        raise UserError("witness set: no endpoint is given", fix="to have no witness, run pairvol witness remove")
+    witness.check()
+    client = await asyncio.to_thread(load_witness, witness, link.peer.host)
     key = f"pairvol/test/{'-'.join(sorted((config.serial, link.peer_serial)))}"
     try:
         found = await client.read(key)
-        if expect not in (None, found):
+        if request.expect not in (None, found):
             raise UserError(
                 f"the endpoints lead to another etcd cluster than at {context.array.sites.peer}",
                 fix="use addresses of one cluster",
             )
-        await client.compare_and_swap(key, found, write)
+        await client.compare_and_swap(key, found, request.write)
         for url, value in (await client.read_at_each_endpoint(key)).items():
-            if value != write:
+            if value != request.write:
                 raise UserError(
                     f"{url} belongs to another etcd cluster than the rest", fix="list the members of only one"
                 )

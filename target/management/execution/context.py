@@ -16,14 +16,14 @@ from storage_model.management.plan import Plan, SpaceNeed
 from storage_model.management.progress import Progress
 from storage_model.protocol.management import JsonObject
 from target.array.array import Array
-from target.array.reload import DropIns, Reloader
+from target.array.reload import RecordChange, Reloader
+from target.configuration.site_record import SiteRecord
 from target.management.execution.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
 from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
-from target.state.drop_in_store import DropInChanges
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
@@ -208,9 +208,9 @@ class Context:
             return await step.function(self, request)
 
     @property
-    def drop_ins(self) -> DropIns:
-        """The array's drop-ins and secrets. Raises UserError if it has no state directory."""
-        return self.reloader.drop_ins
+    def record(self) -> SiteRecord:
+        """The site record in effect, which is empty without a state directory."""
+        return self.reloader.record
 
     @property
     def catalog(self) -> SharedCatalog:
@@ -222,11 +222,11 @@ class Context:
         """The array's schedules and its vault. Raises UserError if it has no state directory."""
         return _require_state_directory(self._scheduler)
 
-    async def apply(self, changes: DropInChanges) -> list[str]:
-        """Change drop-ins and reload. Return a description of the changes, or raise UserError and change nothing."""
+    async def change_record(self, change: RecordChange) -> None:
+        """Change the site record and reload, or raise UserError and change nothing."""
         self.require_plan()
         with self.job.protected():
-            return await self.reloader.apply(changes)
+            await self.reloader.change_record(change)
 
     def intending(
         self, intent: "Intent[RequestT]", subject: str, request: RequestT
@@ -303,10 +303,10 @@ class Context:
         from target.management.setup.site_directory import SiteDirectory  # see import_deferred_modules
 
         array = self.array
-        if array.config.state_dir is None or "site" not in self.drop_ins.documents:
+        if self.record.setup is None:
             return False
         if array.peer is None:
-            record = await asyncio.to_thread(SiteDirectory(self.drop_ins.store.state_dir).load_record)
+            record = await asyncio.to_thread(SiteDirectory(self.reloader.files.state_dir).load_joins)
             if record.pending_token or (
                 not is_optional and any(time.time() < each.expires_at for each in record.issued)
             ):
@@ -483,7 +483,7 @@ def _decode(label: str, kind: type[ResultT], document: object) -> ResultT:
     try:
         json.dumps(document, ensure_ascii=False).encode()
         return from_json_value(kind, document)
-    except UnicodeEncodeError:  # a drop-in cannot store it
+    except UnicodeEncodeError:  # most file systems and initiators cannot use it
         problem = f"{label}: an argument is not valid UTF-8"
         raise UserError(problem, fix="use another name or path", code=ErrorCode.INVALID_REQUEST) from None
     except ValueError as error:

@@ -18,9 +18,9 @@ from msgspec import field
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored
+from storage_model.process.locations import SECRETS_DIRECTORY
 from storage_model.protocol.management import JsonObject
-from target.array.reload import DropIns
-from target.state.drop_in_store import SECRETS_DIRECTORY
+from target.array.reload import Reloader
 
 log = logging.getLogger("pairvol.management")
 
@@ -49,11 +49,11 @@ class RunningIntent:
 
 
 class Intents:
-    """The intents in the state directory of ``drop_ins``. The constructor blocks, and raises UserError."""
+    """The intents in the state directory of ``reloader``. The constructor blocks, and raises UserError."""
 
-    def __init__(self, drop_ins: DropIns) -> None:
-        self._drop_ins = drop_ins
-        self._stored = _load(drop_ins)
+    def __init__(self, reloader: Reloader) -> None:
+        self._reloader = reloader
+        self._stored = _load(reloader)
         self._saving = asyncio.Lock()
         self._commands: list[str] = []  # the keys of the running commands
         self._resumptions: dict[str, asyncio.Task[None]] = {}
@@ -114,17 +114,17 @@ class Intents:
                 if intent is not None:
                     intents[key] = intent
                 data = _IntentsFile(intents).encode().encode() if intents else None
-                await self._drop_ins.write_secret(INTENTS_FILE, data)
+                await self._reloader.write_secret(INTENTS_FILE, data)
                 self._stored = intents
                 self._has_work.set()
 
         await asyncio.shield(save())  # a cancelled command must not leave a stored intent that is not in effect
 
 
-def _load(drop_ins: DropIns) -> dict[str, StoredIntent]:
+def _load(reloader: Reloader) -> dict[str, StoredIntent]:
     try:
-        return _IntentsFile.decode(drop_ins.store.read_secret(INTENTS_FILE) or "{}").intents
+        return _IntentsFile.decode(reloader.files.read_secret(INTENTS_FILE) or "{}").intents
     except ValueError as error:
-        path = drop_ins.store.state_dir / SECRETS_DIRECTORY / INTENTS_FILE
+        path = reloader.files.state_dir / SECRETS_DIRECTORY / INTENTS_FILE
         log.error("%s is damaged: %s; repeat any command that pairvol health reports as unfinished", path, error)
         return {}

@@ -11,7 +11,7 @@ A new volume takes these steps:
 3. Each site shows the volume to hosts, which therefore never see the S-VOL under a WWID of its own.
 
 A removal reverses them: both sites hide the volume, the pair's leader deletes the pair, and each site removes its
-drop-in. The entry then leaves the catalog. If a site is to keep the data, only that site deletes the pair, and a
+record. The entry then leaves the catalog. If a site is to keep the data, only that site deletes the pair, and a
 failover before that cancels the removal. A reconfiguration is a removal that both sites survive, followed by a new
 volume on the same stores.
 """
@@ -38,13 +38,11 @@ from storage_model.standards.scsi_sense import SenseKey
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.reload import Reloader
+from target.configuration.derivation import derive_access_rules, derive_witness
 from target.configuration.volumes import Pending
-from target.management.reconcile.admin_account import ADMIN, apply_admin
-from target.management.reconcile.host_drop_in import apply_hosts
 from target.management.reconcile.revocations import watch_witness
-from target.management.reconcile.shared_catalog import HOSTS, Progress, SharedCatalog
-from target.management.reconcile.site_volume import PREFIX, VolumeDropIn, read_origin
-from target.management.reconcile.witness_drop_in import WITNESS, apply_witness
+from target.management.reconcile.shared_catalog import HOSTS, WITNESS, Progress, SharedCatalog
+from target.management.reconcile.site_volume import SiteVolume
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
 from target.volumes.volume_identity import generate_volume_id
@@ -62,7 +60,7 @@ _Work = Callable[[], Awaitable[bool | None]]
 
 
 def _list_overridden(catalog: Catalog) -> Iterator[OverriddenValue]:
-    commands = {ADMIN: "site rekey admin", WITNESS: "witness set TOKEN"}
+    commands = {WITNESS: "witness set TOKEN"}
     for entry, text in catalog.overridden.items():
         command = commands.get(entry, f"host {'add' if entry in catalog.hosts else 'remove'} {entry}")
         yield OverriddenValue(entry, text, f"pairvol {command}")
@@ -101,9 +99,8 @@ class Reconciler:
         """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
         catalog, waiting, problems = self._catalog, [], dict[str, Failure]()
         version, self._peer_commands, self._choices = catalog.version, {}, {}
-        # The accounts come first, so that neither a slow peer nor a slow disk delays a revocation.
-        await self._attempt(ADMIN, partial(apply_admin, self._array, self._reloader, version.catalog), problems)
-        await self._attempt(HOSTS, partial(apply_hosts, self._array, self._reloader, version.catalog), problems)
+        # The hosts come first, so that neither a slow peer nor a slow disk delays a revocation.
+        await self._attempt(HOSTS, partial(self._apply_hosts, version.catalog), problems)
         await self._attempt(_EXCHANGE, self._exchange, {})  # so that the peer works on a new version at the same time
         for subject, work in self._list_work(version):
             if catalog.version.digest != version.digest:
@@ -150,9 +147,9 @@ class Reconciler:
     def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
         """Yield the work for the witness and each volume. Leftovers precede new volumes, which may need their LUNs."""
         catalog = version.catalog
-        yield WITNESS, partial(apply_witness, self._reloader, version)
-        for key, document in list(self._reloader.drop_ins.documents.items()):
-            name, origin = key.removeprefix(PREFIX), read_origin(document)
+        yield WITNESS, partial(self._apply_witness, catalog)
+        for name, record in list(self._reloader.record.volumes.items()):
+            origin = record.origin
             if origin is not None and origin != version.find_origin(name) and version.includes(origin):
                 yield name_volume(name), partial(self._remove_leftover, self._open(name))
         for name, entry in catalog.volumes.items():
@@ -160,20 +157,34 @@ class Reconciler:
             assert origin is not None
             if (volume := self._open(name)).origin in (None, origin):
                 yield name_volume(name), partial(self._apply_volume, volume, entry, origin)
-        for pair in self._array.config.pairs:
-            if pair.name in catalog.sizes and pair.name not in catalog.volumes and pair.volume in self._array.volumes:
-                yield name_volume(pair.name), partial(self._open(pair.volume).grow, catalog.sizes[pair.name])
 
-    def _open(self, name: str) -> VolumeDropIn:
-        return VolumeDropIn(self._array, self._reloader, name)
+    async def _apply_hosts(self, catalog: Catalog) -> None:
+        serial = self._array.config.serial
+        applied = self._reloader.sources.catalog
+        if list(derive_access_rules(applied, serial)) != list(derive_access_rules(catalog, serial)):
+            await self._reloader.change_catalog(lambda applied: replace(catalog, witness=applied.witness))
+        if catalog.hosts and not self._reloader.record.has_had_hosts:
+            await self._reloader.change_record(lambda record: replace(record, has_had_hosts=True))
+
+    async def _apply_witness(self, catalog: Catalog) -> None:
+        if self._reloader.sources.catalog.witness != catalog.witness:
+            await self._reloader.change_catalog(lambda applied: replace(applied, witness=catalog.witness))
+        if "witness" in self._reloader.sources.file and derive_witness(catalog.witness) is not None:
+            raise UserError(
+                f"[witness] in {self._reloader.config.source} takes the place of that from pairvol witness set",
+                fix="remove it from the file, and run pairvol config reload",
+            )
+
+    def _open(self, name: str) -> SiteVolume:
+        return SiteVolume(self._array, self._reloader, name)
 
     # Addition and growth
 
-    async def _apply_volume(self, volume: VolumeDropIn, entry: VolumeEntry, origin: Change) -> bool:
+    async def _apply_volume(self, volume: SiteVolume, entry: VolumeEntry, origin: Change) -> bool:
         serial = self._array.config.serial
-        is_adoptable = volume.config is not None and volume.origin is None and serial in entry.adopted_at
+        is_adoptable = volume.record is not None and volume.origin is None and serial in entry.adopted_at
         if entry.removal is not None:
-            is_ours = volume.origin == origin or (is_adoptable and volume.has_managed_pair)
+            is_ours = volume.origin == origin
             if is_ours and self._has_lost_source(volume, entry.removal):
                 await self._cancel_removal(volume.name, entry)
                 return True
@@ -182,7 +193,7 @@ class Reconciler:
             self._check_overwritable(volume, entry.creation)
             await volume.attach_pair(entry.settings, origin, should_hide=entry.creation.source != serial)
         elif volume.config is None:
-            await self._create_store(volume, entry, origin)
+            await volume.create(entry.settings, await volume.choose_store(entry.settings), origin, is_hidden=True)
         elif volume.origin != origin:
             raise UserError(
                 f"{self._array.config.site_name} has another volume with this name",
@@ -190,7 +201,7 @@ class Reconciler:
             )
         if (control := volume.control) is None:
             return True  # offline, which health reports
-        await volume.grow(self._catalog.version.catalog.find_size(volume.name))
+        await volume.grow(entry.settings.size_bytes)
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
         # A new store stays hidden until the handshake has shown whether it has the data.
@@ -200,7 +211,7 @@ class Reconciler:
             await volume.set_pending(None)
         return volume.require().pending is not None
 
-    def _check_overwritable(self, volume: VolumeDropIn, creation: Creation) -> None:
+    def _check_overwritable(self, volume: SiteVolume, creation: Creation) -> None:
         """Raise UserError if a former replica that the new pair would overwrite has been put back into service."""
         config = self._array.config
         is_target = creation.should_overwrite and creation.source != config.serial
@@ -211,16 +222,7 @@ class Reconciler:
                 f" sites, run pairvol volume set {volume.name} --local at {config.peer_site_name}",
             )
 
-    async def _create_store(self, volume: VolumeDropIn, entry: VolumeEntry, origin: Change) -> None:
-        try:
-            path = await volume.choose_file(
-                entry.settings, entry.files.get(self._array.config.serial), is_trusted=False
-            )
-        except UserError:  # after a restore from a backup, the requested file exists and has unknown data
-            path = await volume.choose_file(entry.settings, None, is_trusted=False)
-        await volume.create(entry.settings, {"file": str(path)}, origin, is_hidden=True)
-
-    async def _create_pair(self, volume: VolumeDropIn, control: PairControl, creation: Creation) -> bool:
+    async def _create_pair(self, volume: SiteVolume, control: PairControl, creation: Creation) -> bool:
         replica = control.replica
         if creation.has_ended(replica.record.committed.epoch):
             return False
@@ -231,7 +233,7 @@ class Reconciler:
             await self._change_pair(control, request, should_check_data=not creation.should_overwrite)
         return True
 
-    def _is_peer_ready(self, volume: VolumeDropIn) -> bool:
+    def _is_peer_ready(self, volume: SiteVolume) -> bool:
         """Return True if the peer has applied its part of this version, which includes hiding its replica."""
         progress = self._catalog.peer_progress
         return progress is not None and name_volume(volume.name) not in progress.problems
@@ -258,7 +260,7 @@ class Reconciler:
 
     # Removal
 
-    def _has_lost_source(self, volume: VolumeDropIn, removal: Removal) -> bool:
+    def _has_lost_source(self, volume: SiteVolume, removal: Removal) -> bool:
         """Return True if the pair still exists, and the site ``removal.source`` no longer has the current P-VOL."""
         control, peer = volume.control, self._array.peer
         if not removal.source or control is None or peer is None:
@@ -278,9 +280,9 @@ class Reconciler:
         log.warning("volume %s: volume set cancelled: the replica to keep is no longer the current primary", name)
         await self._catalog.change(cancel)
 
-    async def _remove(self, volume: VolumeDropIn, removal: Removal) -> bool:
+    async def _remove(self, volume: SiteVolume, removal: Removal) -> bool:
         serial = self._array.config.serial
-        is_kept = serial in removal.kept_at or not volume.is_managed
+        is_kept = serial in removal.kept_at
         pending = Pending.REPLACE if serial == removal.hidden_at else None if is_kept else Pending.REMOVE
         if not is_kept and removal.is_imposed_on(serial) and (volume.has_served_alone or volume.has_snapshots):
             # Hosts keep a volume that they have used here, unless the peer serves other data under the same WWID.
@@ -309,14 +311,14 @@ class Reconciler:
             await volume.remove(should_erase=removal.should_erase and removal.alone_at in ("", serial))
         return False
 
-    def _must_wait_for_source(self, volume: VolumeDropIn, removal: Removal) -> bool:
+    def _must_wait_for_source(self, volume: SiteVolume, removal: Removal) -> bool:
         """Return True if the peer keeps the data, and has not finished its part of the removal, which comes first."""
         if removal.source in ("", self._array.config.serial):
             return False
         progress = self._catalog.peer_progress
         return progress is None or name_volume(volume.name) in progress.waiting
 
-    def _ask_for_decision(self, volume: VolumeDropIn, removal: Removal) -> UserError:
+    def _ask_for_decision(self, volume: SiteVolume, removal: Removal) -> UserError:
         """Publish the commands that end a removal whose losses at this site are unconfirmed, and return the problem."""
         name, site, peer = volume.name, self._array.config.site_name, self._array.config.peer_site_name
         losses = ["any writes that only this replica has"] if volume.has_served_alone else []
@@ -335,7 +337,7 @@ class Reconciler:
             fix="",
         )
 
-    async def _delete_pair(self, volume: VolumeDropIn, control: PairControl, removal: Removal) -> None:
+    async def _delete_pair(self, volume: SiteVolume, control: PairControl, removal: Removal) -> None:
         """Delete the pair as its leader once the peer is ready, or alone if the peer has no part in it."""
         replica, peer = control.replica, self._array.peer
         assert peer is not None
@@ -351,7 +353,7 @@ class Reconciler:
             request = PairRequest(PairVerb.DELETE, control.serial, force=force)
             await self._change_pair(control, request, partial(_is_current_p_vol, control) if is_source else None)
 
-    async def _remove_leftover(self, volume: VolumeDropIn) -> bool:
+    async def _remove_leftover(self, volume: SiteVolume) -> bool:
         """Remove a volume that has left the catalog since this site's backup was taken. Its file is kept."""
         catalog = self._catalog.version.catalog
         successor = catalog.volumes.get(volume.name)
@@ -379,15 +381,13 @@ class Reconciler:
             and name_volume(name) not in unfinished
         }
         successors = {name: self._make_successor(name, entry.removal) for name, entry in removed.items()}
-        pairs = {pair.name for pair in self._reloader.config.pairs}.union(version.catalog.volumes)
-        unpaired = version.catalog.sizes.keys() - pairs if self._is_first_site else set()
         forgotten: list[str] = []
 
         def forget(catalog: Catalog) -> Catalog:
             forgotten.extend(name for name, entry in removed.items() if catalog.volumes.get(name) == entry)
             for name in forgotten:
                 catalog = catalog.without_volume(name)
-            return replace(catalog, sizes={name: size for name, size in catalog.sizes.items() if name not in unpaired})
+            return catalog
 
         def add_successors(catalog: Catalog) -> Catalog:
             for name in forgotten:
@@ -395,7 +395,7 @@ class Reconciler:
                     catalog = catalog.with_volume(name, entry)
             return catalog
 
-        if removed or unpaired:
+        if removed:
             await self._catalog.change(forget, *([add_successors] if any(successors.values()) else []))
 
     def _concludes(self, name: str, removal: Removal) -> bool:

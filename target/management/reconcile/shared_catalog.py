@@ -21,20 +21,18 @@ from storage_model.management.catalog import Catalog
 from storage_model.management.catalog_version import CatalogVersion
 from storage_model.protocol.management import Failure, JsonObject
 from target.array.array import Array
-from target.array.reload import DropIns
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
-from target.state.drop_in_store import SECRETS_DIRECTORY, DropInStore
+from target.state.site_files import SiteFiles
 
 log = logging.getLogger("pairvol.catalog")
 
 CATALOG = "catalog"
 """The RPC method of the exchange."""
-CATALOG_FILE = "catalog.json"
-"""The stored version. It is in the directory of secrets, because it has the hosts' CHAP secrets."""
 EXCHANGE_SECONDS = 10.0
 HOSTS = "hosts"
-"""The subject of a ``Progress`` for all hosts together. ``name_volume`` returns the other subjects."""
+"""The subject of a ``Progress`` for all hosts together. ``name_volume`` returns those of the volumes."""
+WITNESS = "witness"
 
 
 class Progress(Message, frozen=True):
@@ -53,17 +51,6 @@ class _Report(Message, frozen=True):
     digest: str
     progress: Progress
     version: CatalogVersion | None = None
-
-
-def load_catalog(store: DropInStore) -> CatalogVersion:
-    """Return the stored version, which is empty before the first change. Blocks; raises UserError."""
-    try:
-        return CatalogVersion.decode(store.read_secret(CATALOG_FILE) or "{}")
-    except ValueError:  # its message could quote a secret
-        raise UserError(
-            f"{store.state_dir / SECRETS_DIRECTORY / CATALOG_FILE} is damaged",
-            fix="restore it from a backup, or delete it if the other site has the catalog",
-        ) from None
 
 
 def _commit(version: CatalogVersion, catalog: Catalog) -> CatalogVersion:
@@ -86,15 +73,15 @@ class SharedCatalog:
     raises UserError unless the link may carry the catalog.
     """
 
-    def __init__(self, array: Array, drop_ins: DropIns, check_trust: Callable[[], None]) -> None:
+    def __init__(self, array: Array, files: SiteFiles, check_trust: Callable[[], None]) -> None:
         self._array = array
-        self._drop_ins = drop_ins
+        self._files = files
         self._check_trust = check_trust
         self._saving = asyncio.Lock()
         self._sequence = count()
         self._received: tuple[RpcConnection, _Report] | None = None
         self._acknowledged: tuple[RpcConnection, str, Progress] | None = None
-        self.version = load_catalog(drop_ins.store)
+        self.version = files.load_catalog()
         self.progress = Progress()
         self.has_news = array.remote.has_connected
 
@@ -117,11 +104,9 @@ class SharedCatalog:
 
         await self._save(compute)
 
-    async def reread(self) -> None:
-        """Merge the stored version, which a join has written. Raises UserError."""
-        stored = await asyncio.to_thread(load_catalog, self._drop_ins.store)
-        await self._save(lambda version: version.merge(stored))
-        await self.change(lambda catalog: catalog)  # the file may lack changes that were made here before the join
+    async def merge(self, theirs: CatalogVersion) -> None:
+        """Durably merge a version of the peer. Raises UserError."""
+        await self._save(lambda version: _merge(version, theirs))
 
     async def exchange(self) -> None:
         """Make both versions equal, and send the progress if it has changed. Raises UserError or LinkDown."""
@@ -165,8 +150,8 @@ class SharedCatalog:
         except ValueError:  # its message could quote a secret
             problem = f"the catalog of {self._array.sites.peer} is malformed"
             raise UserError(problem, fix="upgrade both arrays to the same version") from None
-        if (theirs := report.version) is not None:
-            await self._save(lambda version: _merge(version, theirs))
+        if report.version is not None:
+            await self.merge(report.version)
         before = self._find_peer_report()
         if connection is self._connection and (before is None or before.sequence < report.sequence):
             self._received = connection, _Report(report.sequence, report.digest, report.progress)
@@ -176,7 +161,7 @@ class SharedCatalog:
     async def _save(self, compute: Callable[[CatalogVersion], CatalogVersion]) -> None:
         def store() -> CatalogVersion:
             if (version := compute(self.version)).digest != self.version.digest:
-                self._drop_ins.store.write_secret(CATALOG_FILE, version.encode().encode())
+                self._files.save_catalog(version)
             return version
 
         async def save() -> None:

@@ -1,14 +1,15 @@
-"""The drop-in of one volume, and the changes that the commands and the reconciler make to it. [IO]
+"""One volume of this site, and the changes that the commands and the reconciler make to its record. [IO]
 
-The drop-in has the volume's settings and this site's store or, for a hand-written volume, an overlay. If the volume is
-replicated, it also has the pair, and the change that added the volume to the catalog. Each change is one reload.
+Each change is one write of the site record, and one reload. A hand-written volume has no record, and cannot be changed.
 """
 
 import os
 import tempfile
 from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 from storage_model.errors import UnknownName, UserError, suggest_name
@@ -22,10 +23,9 @@ from target.array.array import Array
 from target.array.backends import BackingStore
 from target.array.reload import Preparation, Reloader
 from target.configuration.config import ArrayConfig
-from target.configuration.device_profiles.files import SHIPPED, read_profile_document
 from target.configuration.lun_history import first_free
 from target.configuration.pair_parameters import check_sizes
-from target.configuration.schema import Document
+from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import Pending, VolumeConfig
 from target.replication.control.control import PairControl
@@ -39,21 +39,13 @@ from target.volumes.network_volume import NetworkVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import sidecar_path
 
-PREFIX = "volume-"
 
-
-def read_origin(document: Document) -> Change | None:
-    """Return the change that added the volume of a drop-in to the catalog, or None if it is not from the catalog."""
-    return Change(**document["catalog"]) if "catalog" in document else None
-
-
-class VolumeDropIn:
+class SiteVolume:
     """The volume ``name`` at this site, which need not exist. Methods raise UserError, and then change nothing."""
 
     def __init__(self, array: Array, reloader: Reloader, name: str) -> None:
         self._array = array
         self._reloader = reloader
-        self._key = PREFIX + name
         self.name = name
 
     @property
@@ -76,17 +68,14 @@ class VolumeDropIn:
         return None if file is None else Path(os.path.abspath(self._base / file))
 
     @property
+    def record(self) -> VolumeRecord | None:
+        """The volume's record, or None if it is hand-written or does not exist."""
+        return self._reloader.record.volumes.get(self.name)
+
+    @property
     def origin(self) -> Change | None:
-        return read_origin(self._document)
-
-    @property
-    def is_managed(self) -> bool:
-        """True if the drop-in defines the volume, and False if the configuration file or an option does."""
-        return any(not entry.get("overlay") for entry in self._document.get("volumes", ()))
-
-    @property
-    def has_managed_pair(self) -> bool:
-        return "pairs" in self._document
+        """The change that added the volume to the catalog, or None unless commands have given it a pair."""
+        return None if self.record is None else self.record.origin
 
     @property
     def has_served_alone(self) -> bool:
@@ -105,10 +94,6 @@ class VolumeDropIn:
     @property
     def _base(self) -> Path:
         return Path(os.path.abspath(base_directory(self._array.config)))
-
-    @property
-    def _document(self) -> Document:
-        return {} if self._array.config.state_dir is None else self._reloader.drop_ins.documents.get(self._key, {})
 
     def require(self) -> VolumeConfig:
         """Return the volume's configuration. Raises UserError if there is no such volume."""
@@ -131,79 +116,72 @@ class VolumeDropIn:
 
     # Creation
 
-    async def choose_file(
-        self, settings: VolumeSettings, requested: str | None, *, is_trusted: bool, is_read_only: bool = False
-    ) -> Path:
-        """Return the usable path for a new volume. The default is never an existing file, which would hold old data.
+    async def choose_store(self, settings: VolumeSettings) -> Store:
+        """Return an unused store in the site's default place. It never exists yet, because it would hold old data."""
+        return Store(file=str(await self.choose_file(settings, None)))
 
-        Unless ``is_trusted``, the path comes from the peer, which must not read or overwrite files of this machine.
-        """
+    async def choose_file(self, settings: VolumeSettings, requested: str | None, *, is_read_only: bool = False) -> Path:
+        """Return the usable absolute path for a new volume: ``requested``, or else an unused one."""
         config = self._reloader.config
-        base = self._base
-        files = {base / volume.file: volume.name for volume in config.volumes if volume.file is not None}
-
-        served = (each.backend.regular_file for each in self._array.volumes.values())
-        directories = {base, *(file.parent for file in served if file is not None)}
-        path = await self._find_unused_file(base, files) if requested is None else Path(requested)
+        files = {self._base / volume.file: volume.name for volume in config.volumes if volume.file is not None}
+        path = await self._find_unused_file(files) if requested is None else Path(requested)
         if path in files:
             raise UserError(f"{path} is the file of volume {files[path]}", fix="choose another file")
-        if not is_trusted and (path.parent not in directories or path.suffix != ".img" or await _exists(path)):
-            raise UserError(
-                f"--peer-file {path} must be a new *.img file in a directory that already holds volumes",
-                fix=f"for any other path, first run pairvol volume add {self.name} SIZE --file PATH there, and then"
-                " omit --peer-file",
-            )
         volume_id = await access_store(path, partial(_probe_new_file, path, settings, is_read_only))
         await self._array.storage.served_files.check_not_copy(path, volume_id, self.name, config.volumes)
         return path
 
-    async def _find_unused_file(self, directory: Path, configured: Collection[Path]) -> Path:
-        path, number = directory / f"{self.name}.img", 1
-        while path in configured or await _exists(path) or await _exists(key_path(path)):
-            path = directory / f"{self.name}.{(number := number + 1)}.img"
+    @property
+    def default_directory(self) -> Path:
+        """The directory for new files."""
+        return self._base / self._reloader.record.default_store.directory
+
+    async def _find_unused_file(self, configured: Collection[Path]) -> Path:
+        for number in count(1):
+            path = self.default_directory / f"{self.name}{f'.{number}' if number > 1 else ''}.img"
+            if not (path in configured or await _exists(path) or await _exists(key_path(path))):
+                break
         return path
 
     async def create(
-        self, settings: VolumeSettings, store: Document, origin: Change | None = None, *, is_hidden: bool
+        self,
+        settings: VolumeSettings,
+        store: Store,
+        origin: Change | None = None,
+        *,
+        is_hidden: bool,
+        is_read_only: bool = False,
     ) -> None:
-        """Configure a new volume, with its pair if it has an ``origin``.
+        """Add a volume, with its pair if it has an ``origin``.
 
-        ``store`` has the keys that belong to this site alone. Its ``file`` is the result of :meth:`choose_file`.
         A volume that is to get another WWID ``is_hidden``, so that hosts never see it under the one of its store.
         """
-        config, path = self._reloader.config, Path(store["file"]) if "file" in store else None
+        record = VolumeRecord(settings, store, origin=origin, is_write_protected=is_read_only)
+        if is_hidden:
+            is_new = store.file is not None and not await _exists(self._base / store.file)
+            record = replace(record, pending=Pending.CREATE if is_new else Pending.IMPORT)
+        await self.create_from_record(record)
+
+    async def create_from_record(self, record: VolumeRecord) -> None:
+        """Add a volume. Its LDEV number is chosen here. If that fails, a file that it has created is deleted."""
+        path = None if record.store.file is None else self._base / record.store.file
         is_new = path is not None and not await _exists(path)
-        ldevs = {each.ldev for each in self._reloader.lun_history} | {each.ldev for each in config.volumes}
-        pending = None if not is_hidden else Pending.CREATE if is_new else Pending.IMPORT
-        entry = {
-            "name": self.name,
-            **store,
-            "emulate": await self._copy_device_profile(store.get("emulate")),
-            "file": path and (path.name if path.parent == self._base else str(path)),
-            "lun": settings.lun,
-            "ldev": first_free(ldevs, settings.lun + 1, 1),
-            "size": None if "nbd" in store or "rbd" in store else format_exact_size(settings.size_bytes),
-            "block": settings.block,
-            "physical": settings.physical,
-            "provisioning": "thin" if settings.is_thin else "full",
-            "quorum": settings.is_quorum,
-            "pending": store.get("pending", pending and pending.value),
+        used = {each.ldev for each in self._reloader.lun_history} | {
+            each.ldev for each in self._reloader.config.volumes
         }
+        record = replace(record, ldev=first_free(used, record.settings.lun + 1, 1), store=self._shorten(record.store))
         try:
-            await self._write({"volumes": [entry], **({} if origin is None else self._render_pair(settings, origin))})
+            await self._write(record)
         except UserError:
-            if path and is_new:
+            if path is not None and is_new:
                 await _delete_file(path)
-            if "emulate" in store:
-                await self._reloader.drop_ins.write_device_profile(self._key, None)
             raise
 
-    async def _copy_device_profile(self, name: str | None) -> str | None:
-        """Copy a user's profile to the state directory, because each start needs it. Return the new ``emulate``."""
-        if name is None or name in SHIPPED:
-            return name
-        profile, _ = await access_store(Path(name), partial(read_profile_document, name, "--emulate"))
-        return await self._reloader.drop_ins.write_device_profile(self._key, profile)
+    def _shorten(self, store: Store) -> Store:
+        """Return ``store`` with a relative path if it is a file in the state directory."""
+        if store.file is None or not Path(store.file).is_relative_to(self._base):
+            return store
+        return Store(file=str(Path(store.file).relative_to(self._base)))
 
     async def drop_registrations(self, dead_hosts: Collection[str]) -> None:
         """Durably clear the reservation state of the unpaired volume, unless other hosts have a part in it."""
@@ -214,23 +192,24 @@ class VolumeDropIn:
 
     async def attach_pair(self, settings: VolumeSettings, origin: Change, *, should_hide: bool) -> None:
         """Make the existing volume a replica. With ``should_hide``, it is pending until the pair has been created."""
-        changes: Document = {} if self.require().lun == settings.lun else {"lun": settings.lun}
-        changes |= {"pending": Pending.IMPORT.value} if should_hide and self.require().pending is None else {}
-        await self._write(self._with_keys(changes) | self._render_pair(settings, origin))
-
-    def _render_pair(self, settings: VolumeSettings, origin: Change) -> Document:
-        pair = {"name": self.name, "volume": self.name, "group": settings.group, "fence": settings.fence}
-        return {"catalog": origin._asdict(), "pairs": [pair | {"active_active": settings.mode is Mode.STRETCHED}]}
+        record = self._require_record()
+        pending = Pending.IMPORT if should_hide and record.pending is None else record.pending
+        own = replace(settings, size_bytes=record.settings.size_bytes, physical=record.settings.physical)
+        await self._write(replace(record, settings=own, origin=origin, pending=pending))
 
     # Changes
 
     async def set_pending(self, pending: Pending | None) -> None:
         """Hide the volume from hosts with the mark ``pending``, or serve it if that is None."""
         if self.require().pending is not pending:
-            await self._write(self._with_keys({"pending": pending and pending.value}))
+            await self._write(replace(self._require_record(), pending=pending))
 
     async def clear_needs_backup(self) -> None:
-        await self._write(self._with_keys({"needs_backup": None}))
+        await self._write(replace(self._require_record(), needs_backup=False))
+
+    async def set_store(self, store: Store, prepare: Preparation | None = None) -> None:
+        """Record another backing store. ``prepare`` must switch a volume that is online to it."""
+        await self._write(replace(self._require_record(), store=self._shorten(store)), prepare)
 
     async def measure_store(self) -> tuple[int, bool]:
         """Return the size in bytes of the online volume's store, and whether the array can extend it.
@@ -249,20 +228,11 @@ class VolumeDropIn:
         """Enlarge the online volume to at least ``size_bytes``."""
         if size_bytes <= self._array.volumes[self.name].size_bytes:
             return
-        volume, (store_bytes, is_extendable) = self.require(), await self.measure_store()
+        store_bytes, is_extendable = await self.measure_store()
         if is_extendable:
             size_bytes = max(size_bytes, store_bytes)  # unlike a device, a file is always served in full
-        if volume.remote_url is not None or (volume.size_bytes is None and size_bytes == store_bytes):
-            await self._reloader.apply({})  # the volume takes its size from its store
-            return
-
-        async def check_effective(config: ArrayConfig) -> None:
-            if (new := _find_volume(config, self.name)) is None or (new.size_bytes or 0) < size_bytes:
-                raise UserError(
-                    f"volume {self.name} is defined by --volume", fix="raise its size there, and restart the array"
-                )
-
-        await self._write(self._with_keys({"size": format_exact_size(size_bytes)}), check_effective)
+        record = self._require_record()
+        await self._write(replace(record, settings=replace(record.settings, size_bytes=size_bytes)))
 
     # Removal
 
@@ -290,63 +260,58 @@ class VolumeDropIn:
 
     async def detach_pair(self, pending: Pending | None) -> None:
         """Make the volume a local one, with the mark ``pending``. Its pair must be SMPL."""
-        await self._write({"volumes": self._with_keys({"pending": pending and pending.value})["volumes"]})
+        record = self._require_record()
+        settings = replace(record.settings, mode=Mode.LOCAL, group="", fence="never")
+        await self._write(replace(record, settings=settings, origin=None, pending=pending))
         await _delete_file(self._bitmap_path)
 
     async def remove(self, *, should_erase: bool) -> None:
         """Remove the pending volume, its snapshots and its SMPL pair. With ``should_erase``, also delete its file."""
-        array, volume, is_paired = self._array, self.require(), self.has_managed_pair
+        array = self._array
+        volume = self.require()
+        is_paired = self._require_record().origin is not None
         served = array.volumes.get(self.name)
         erased = served.backend.regular_file if should_erase and served else None  # an offline file may be another's
 
         async def prepare(new: ArrayConfig) -> None:
-            if _find_volume(new, self.name) is not None:
-                raise UserError(
-                    f"volume {self.name} is also in {new.source}",
-                    fix="delete its sections there, run pairvol config reload, and repeat the command",
-                )
             if self.name in array.volumes:
                 with suppress(StoreUnresponsive):  # the side files stay on a hung disk, like the volume's file
                     await array.volumes[self.name].check_responds()
                     await array.snapshots.erase(self.name, "the volume was removed")
-            if erased is not None:  # first, because no record of the file remains once the drop-in is gone
+            if erased is not None:  # first, because no record of the file remains once the volume is gone
                 await access_store(erased, partial(_erase_file, erased), CHANGE_TIMEOUT_SECONDS)
 
-        await self._write({}, prepare)
+        await self._write(None, prepare)
         await array.snapshots.forget(self.name)
         if is_paired:
             await _delete_file(self._bitmap_path)
         if erased is not None:
-            await _delete_file(erased, *([key_path(erased)] if volume.encrypted else []))
+            await _delete_file(erased)
             await array.storage.served_files.forget(volume)
-        if volume.emulate is not None:
-            await self._reloader.drop_ins.write_device_profile(self._key, None)
 
     @property
     def _bitmap_path(self) -> Path:
         return base_directory(self._array.config) / f"{self.name}.bitmap"
 
-    def _with_keys(self, keys: Document) -> Document:
-        """Return the drop-in with these keys of the volume. A hand-written volume gets an overlay."""
-        (entry,) = self._document.get("volumes") or [{"name": self.name, "overlay": True}]
-        return self._document | {"volumes": [entry | keys]}
+    def _require_record(self) -> VolumeRecord:
+        self.require().check_is_managed("edit it there, and run pairvol config reload")
+        if (record := self.record) is None:
+            raise UserError(f"another command has just removed volume {self.name}", fix="repeat the command")
+        return record
 
-    async def _write(self, document: Document, prepare: Preparation | None = None) -> None:
-        """Replace the drop-in with ``document``, which was derived from it without an ``await``. None omits a key."""
-        before = self._document
-        entries = [{key: each[key] for key in each if each[key] is not None} for each in document.get("volumes", ())]
-        entries = [entry for entry in entries if entry.keys() != {"name", "overlay"}]
-        document = {key: value for key, value in (document | {"volumes": entries}).items() if value}
+    async def _write(self, record: VolumeRecord | None, prepare: Preparation | None = None) -> None:
+        """Replace the record with one that was derived from it without an ``await``. None removes the volume."""
+        before = self.record
 
         async def check(config: ArrayConfig) -> None:
-            if self._document != before:
+            if self.record != before:
                 raise UserError(f"another command has just changed volume {self.name}", fix="repeat the command")
-            # This precedes the drop-in, with which the array could not start after a crash.
+            # This precedes the write, after which the array could not start again.
             check_sizes(config, {each.name: each.size_bytes or 0 for each in config.volumes})
             if prepare is not None:
                 await prepare(config)
 
-        await self._reloader.apply({self._key: document or None}, check)
+        await self._reloader.change_record(lambda site: site.with_volume(self.name, record), check)
 
 
 async def probe_file_data(path: Path, block_length: int) -> bool:
@@ -415,9 +380,9 @@ def _erase_file(path: Path) -> None:
         os.fsync(file.fileno())
 
 
-async def _delete_file(path: Path, *others: Path) -> None:
+async def _delete_file(path: Path) -> None:
     def delete() -> None:
-        for each in (sidecar_path(path), log_path(path), path, *others):
+        for each in (sidecar_path(path), log_path(path), path):
             with suppress(OSError):
                 each.unlink()
 

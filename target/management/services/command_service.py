@@ -120,8 +120,8 @@ class ManagementService:
         if array.config.state_dir is not None:
             from target.management.backup import scheduler  # see import_deferred_modules
 
-            self._catalog = SharedCatalog(array, reloader.drop_ins, lambda: require_trusted_link(array))
-            self._intents = Intents(reloader.drop_ins)
+            self._catalog = SharedCatalog(array, reloader.files, lambda: require_trusted_link(array))
+            self._intents = Intents(reloader)
             self.scheduler = scheduler.Scheduler(array, reloader, self._catalog, self._list_snapshots)
         self._peer_locks: dict[str, _PeerLock] = {}
         self._tasks = RunningTasks()

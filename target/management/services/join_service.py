@@ -7,11 +7,10 @@ last trusts the new certificate. A trusted certificate therefore shows that the 
 import asyncio
 import hmac
 import logging
-import ssl
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path, PurePath
+from pathlib import Path
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, split_address
@@ -19,11 +18,10 @@ from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
+from target.configuration.site_record import Peer, Setup, Store
 from target.configuration.volumes import check_name
-from target.management.commands.grants import replace_admin_secret
 from target.management.commands.site import accept_replacement, check_can_rebuild
 from target.management.execution.context import Context
-from target.management.setup.bundle import build_bundle
 from target.management.setup.exchange import (
     IssuerUnavailable,
     JoinReply,
@@ -31,25 +29,11 @@ from target.management.setup.exchange import (
     JoinServer,
     record_joined,
     redeem,
-    server_context,
 )
 from target.management.setup.greeting import build_greeting, watch_peer
-from target.management.setup.site_directory import (
-    CERTIFICATE,
-    PEER_CERTIFICATE,
-    PRIVATE_KEY,
-    IssuedToken,
-    Outage,
-    SetupRecord,
-    SiteDirectory,
-    digest,
-    is_certificate_for,
-    link_document,
-    peer_serial_of,
-    read_file,
-)
+from target.management.setup.site_directory import IssuedToken, Joins, Outage, SiteDirectory, digest, is_certificate_for
+from target.network.listener import Client
 from target.runtime.background_tasks import RunningTasks
-from target.state.drop_in_store import SECRETS_DIRECTORY
 
 log = logging.getLogger("pairvol.join")
 
@@ -68,8 +52,8 @@ class JoinService:
         self._new_context = new_context
         self._context = new_context("pairvol join")
         self._directory = SiteDirectory(Path(self._context.array.config.state_dir or ""))
-        self._server = JoinServer(self._load_tls, self._handle)
-        self._record = SetupRecord()
+        self._server = JoinServer(lambda: self._setup.key_pair, self._handle)
+        self._joins = Joins()
         self._retry_at = 0.0
         self._tasks = RunningTasks()
         self._listen_problem = ""
@@ -77,8 +61,8 @@ class JoinService:
 
     async def start(self) -> None:
         """Listen for join requests, and start a pending join. Raises UserError."""
-        if self._context.array.config.state_dir is not None and self._context.drop_ins.read("site") is not None:
-            self._record = self._directory.load_record()
+        if self._context.record.setup is not None:
+            self._joins = self._directory.load_joins()
             await self._follow_link()
             self._tasks.add(asyncio.create_task(self._run()))
             self._tasks.add(asyncio.create_task(watch_peer(self._context.array)))
@@ -86,11 +70,11 @@ class JoinService:
     async def stop(self) -> None:
         """Stop listening, and cancel the joins in progress."""
         await self._tasks.stop()
-        await self._server.stop()
+        await self._server.listener.stop()
 
     async def _run(self) -> None:
         while True:
-            if self._record.pending_token:
+            if self._joins.pending_token:
                 await self._try_pending_join()
             async with self._listening:
                 await self._follow_link()
@@ -98,16 +82,12 @@ class JoinService:
 
     async def _follow_link(self) -> None:
         """Receive join requests at the link's current address: through its listener, or else with one of our own."""
-        peer, link = self._context.array.peer, self._context.array.config.remote_copy
+        peer = self._context.array.peer
         address: Address | None = None
-        if link is not None:  # the address stays after site remove
-            self._record = replace(self._record, listen=str(link.listen))
         if peer is not None and not peer.link.is_dialer:
-            peer.link.on_other_protocol = self._server.accept
-        elif link is not None:
-            address = link.listen
-        elif self._record.listen and not self._record.pending_token:
-            address = split_address(self._record.listen)
+            peer.link.on_other_protocol = self._server.listener.accept
+        elif peer is not None or not self._joins.pending_token:
+            address = self._setup.local_link_address
         try:
             await self._server.listen_on(address)
             self._listen_problem = ""
@@ -119,9 +99,10 @@ class JoinService:
     async def _try_pending_join(self) -> None:
         """Try to complete this site's join, with the latest token that ``pairvol join`` has stored."""
         try:
-            before, self._record = self._record, await asyncio.to_thread(self._directory.load_record)
-            if self._record.pending_token and (self._record != before or time.monotonic() >= self._retry_at):
-                await self._join(JoinToken.decode(self._record.pending_token))
+            before = self._joins
+            self._joins = await asyncio.to_thread(self._directory.load_joins)
+            if self._joins.pending_token and (self._joins != before or time.monotonic() >= self._retry_at):
+                await self._join(JoinToken.decode(self._joins.pending_token))
             return
         except IssuerUnavailable as error:
             problem = f"{error}; retrying"
@@ -133,44 +114,32 @@ class JoinService:
         array.remote.join_problem = problem
 
     async def _join(self, token: JoinToken) -> None:
-        context, site = self._context, self._context.array.config.site
-        own = await asyncio.to_thread(self._directory.load_link_certificate, self._link_table)
+        context = self._context
         try:
-            bundle, certificate = await redeem(token, site, own, self._record)
+            reply = await redeem(token, self._setup, self._joins)
         except UserError as error:
             self._retry_at = time.monotonic() + REFUSED_RETRY_SECONDS
             raise error.followed_by("then repeat pairvol join here") from None
         async with context.this_site():
-            await asyncio.to_thread(self._directory.store_secrets, bundle.list_secrets())
-            await context.apply(bundle.drop_ins)
-            await context.catalog.reread()
-            await context.drop_ins.write_secret(PEER_CERTIFICATE, certificate)
-            await context.apply({})
-            self._record = await asyncio.to_thread(record_joined, self._directory, token)
+            await context.catalog.merge(reply.catalog)
+            await context.change_record(lambda record: reply.apply_to(record, token, self._joins.files))
+            self._joins = await asyncio.to_thread(record_joined, self._directory, token)
         context.array.remote.join_problem = ""
-        log.info("site %s: joined %s", site, token.issuer)
+        log.info("site %s: joined %s", context.site, token.issuer)
 
     @property
-    def _link_table(self) -> JsonObject | None:
-        return (self._context.drop_ins.read("link") or {}).get("remote_copy")
+    def _setup(self) -> Setup:
+        setup = self._context.record.setup
+        assert setup is not None
+        return setup
 
-    @property
-    def _own_files(self) -> tuple[str, str]:
-        """The paths of this array's certificate and private key."""
-        link, secrets = self._context.array.config.remote_copy, self._directory.state_dir / SECRETS_DIRECTORY
-        if link is not None and link.tls is not None:
-            return link.tls.certificate_file, link.tls.private_key_file
-        return str(secrets / CERTIFICATE), str(secrets / PRIVATE_KEY)
-
-    async def _load_tls(self) -> ssl.SSLContext:
-        return await asyncio.to_thread(server_context, *self._own_files)
-
-    async def _handle(self, message: JsonObject) -> JsonObject:
+    async def _handle(self, message: JsonObject, client: Client) -> JsonObject:
         """Return the greeting, or authenticate a request and admit its sender in a task that outlives the socket."""
         if not message:
             return (await build_greeting(self._context.array)).as_json()
         request = _parse_request(message)
         await self._check_token(request)
+        client.admit()
         _check_clock(request, self._context.array.config.site)
         task = asyncio.create_task(self._admit(request))
         self._tasks.add(task)
@@ -180,9 +149,9 @@ class JoinService:
     def _on_admit_done(self, task: asyncio.Task[object]) -> None:
         _ = task.cancelled() or task.exception()  # the connection that reports it may be gone
 
-    async def _check_token(self, request: JoinRequest) -> tuple[SetupRecord, IssuedToken]:
-        """Return the setup record, and its entry for the request's token. Raises UserError."""
-        record = await asyncio.to_thread(self._directory.load_record)
+    async def _check_token(self, request: JoinRequest) -> tuple[Joins, IssuedToken]:
+        """Return the record of joins, and its entry for the request's token. Raises UserError."""
+        record = await asyncio.to_thread(self._directory.load_joins)
         config, given = self._context.array.config, digest(bytes.fromhex(request.secret))
         token = next((each for each in record.issued if hmac.compare_digest(each.digest, given)), None)
         peer = config.remote_copy.peer_site if config.remote_copy else ""
@@ -197,28 +166,22 @@ class JoinService:
         raise UserError(problem, fix=renewal_hint(config.site, peer))
 
     async def _admit(self, request: JoinRequest) -> JsonObject:
-        context = self._new_context(f"pairvol join at {request.listen}")
+        context = self._new_context(f"pairvol join at {request.address}")
         async with context.this_site():
             record, token = await self._check_token(request)  # again, because another join may have used it
-            is_trusted = await self._is_trusted(request.certificate)
+            is_trusted = self._setup.peer is not None and request.certificate in self._setup.peer.certificates
             await self._check_request(context, request, token, is_trusted=is_trusted)
             used_by = digest(request.retry_secret.encode())
             record = replace(record, issued=[replace(each, used_by=used_by) for each in record.issued])
             try:
-                await asyncio.to_thread(self._directory.save_record, record)
+                await asyncio.to_thread(self._directory.save_joins, record)
                 if not request.has_joined:
                     await self._adopt_peer(context, request, is_trusted=is_trusted)
                 elif token.outage is not None:
                     log.info("site %s: not replaced; it has used the token with its existing state", request.site)
-                return await self._build_reply(context)
+                return self._build_reply(context)
             except (UserError, VolumeError, OSError) as error:  # not a refusal: the token is now bound to the sender
                 raise IssuerUnavailable(str(error)) from None
-
-    async def _is_trusted(self, certificate: str) -> bool:
-        link = self._context.array.config.remote_copy
-        if link is None or link.tls is None:
-            return False
-        return certificate.strip().encode() in await asyncio.to_thread(read_file, link.tls.ca_file)
 
     async def _check_request(
         self, context: Context, request: JoinRequest, token: IssuedToken, *, is_trusted: bool
@@ -226,8 +189,8 @@ class JoinService:
         """Raise UserError unless the sender of an authenticated request may be this array's peer."""
         config, link = context.array.config, context.array.config.remote_copy
         check_name(request.site, "SITE")
-        parse_address(request.listen, "--address")
-        if not is_certificate_for(request.certificate, peer_serial_of(config.serial)) or request.site == config.site:
+        parse_address(request.address, "--address")
+        if not is_certificate_for(request.certificate, self._setup.peer_serial) or request.site == config.site:
             raise UserError(f"the join request is not for the peer of {config.site}", fix="repeat pairvol join")
         if link is not None and token.outage is None and not is_trusted:
             raise UserError("the join token has already been used", fix=renewal_hint(config.site, link.peer_site))
@@ -247,28 +210,24 @@ class JoinService:
         config = context.array.config
         if config.remote_copy is not None and not is_trusted:
             await accept_replacement(context)
-            await replace_admin_secret(context)  # the lost machine has it
-        serial = peer_serial_of(config.serial)
-        link = self._link_table or link_document(self._record.listen, "", request.site, serial)["remote_copy"]
-        link.pop("second_peer", None)  # left by an interrupted move
-        await context.drop_ins.write_secret(PurePath(link["ca_file"]).name, request.certificate.encode())
+        peer = Peer(request.site, split_address(request.address), (request.certificate,))
         async with self._listening:
             if config.remote_copy is None:  # the new link may need the address
                 await self._server.listen_on(None)
             try:
-                await context.apply({"link": {"remote_copy": link | {"peer": request.listen}}})
+                await context.change_record(lambda record: record.with_setup(lambda setup: replace(setup, peer=peer)))
             finally:
                 await self._follow_link()
         if not is_trusted:
             event = "joined" if config.remote_copy is None else "replaced by a new machine"
-            log.info("site %s: %s; its link is at %s", request.site, event, request.listen)
+            log.info("site %s: %s; its link is at %s", request.site, event, request.address)
 
-    async def _build_reply(self, context: Context) -> JsonObject:
-        sizes = {name: volume.size_bytes for name, volume in context.array.volumes.items()}
-        settings = context.reloader.config, context.drop_ins.documents, context.catalog.version
-        bundle = await asyncio.to_thread(build_bundle, *settings, sizes)
-        certificate = await asyncio.to_thread(read_file, self._own_files[0])
-        return JoinReply(bundle.drop_ins, bundle.secrets, certificate.decode()).as_json()
+    def _build_reply(self, context: Context) -> JsonObject:
+        volumes = {name: replace(each, store=Store()) for name, each in context.record.volumes.items() if each.origin}
+        for name, volume in volumes.items():
+            if (served := context.array.volumes.get(name)) is not None:
+                volumes[name] = replace(volume, settings=replace(volume.settings, size_bytes=served.size_bytes))
+        return JoinReply(self._setup.key_pair.certificate, context.catalog.version, volumes).as_json()
 
 
 def _check_clock(request: JoinRequest, site: str) -> None:
@@ -300,7 +259,8 @@ async def _check_outage(context: Context, token: IssuedToken, outage: Outage) ->
 
 def _check_stores(context: Context, request: JoinRequest) -> None:
     """Raise UserError unless each backing store that the joining site has chosen can hold its volume."""
-    array, paired = context.array, [pair.volume for pair in context.reloader.config.pairs]
+    array = context.array
+    paired = [name for name, volume in context.record.volumes.items() if volume.origin]
     for name, size in request.volumes.items():
         if name not in paired:
             guess = did_you_mean(name, paired)

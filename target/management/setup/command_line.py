@@ -8,7 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.options.address import is_wildcard_address, parse_host
+from storage_model.management.witness import WitnessSettings
+from storage_model.options.address import Address, is_wildcard_address, parse_host, peer_address, split_address
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
@@ -17,8 +18,9 @@ from target.configuration.schema import Origin, parse_address, read_table
 from target.configuration.volumes import check_name
 from target.configuration.witness import WitnessConfig
 from target.management.setup import commands
-from target.management.setup.bundle import Bundle
+from target.management.setup.default_store import parse_default_store
 from target.management.setup.options import WITNESS_OPTIONS
+from target.management.setup.site_directory import read_file
 from target.management.setup.witness_access import check_built_in_witness, check_etcd, find_token, resolve_token
 from target.volumes.block_device import find_stable_path
 
@@ -30,12 +32,26 @@ def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
             f"--address {args.address}: give the address that the other site connects to, such as 192.0.2.1"
         )
     http = None if args.http is None else parse_address(args.http, "--http")
-    return commands.SiteOptions(check_name(args.site, "SITE"), host, args.iscsi_port, args.link_port, http)
+    return commands.SiteOptions(
+        check_name(args.site, "SITE"),
+        host,
+        args.iscsi_port,
+        args.link_port,
+        http,
+        listen=None if args.listen is None else _parse_listen(args.listen),
+        default_store=None if args.store is None else parse_default_store(args.store, None, None),
+    )
 
 
-def _read_witness(args: argparse.Namespace) -> Bundle:
-    """Test the witness of the options, and return the drop-in with copies of its files. Raises UserError."""
-    bundle = Bundle()
+def _parse_listen(text: str) -> Address:
+    try:
+        return Address(text, 0) if peer_address(text) else split_address(text, default_port=0, brackets=True)
+    except ValueError as error:
+        raise UserError(f"--listen {text}: {error}", fix="give a local address, such as 0.0.0.0") from None
+
+
+def _read_witness(args: argparse.Namespace) -> WitnessSettings | None:
+    """Test the witness of the options, if any, and return it with the contents of its files. Raises UserError."""
     table = {key: value for key in WITNESS_OPTIONS if (value := getattr(args, key)) is not None}
     if args.witness is None:
         if table:
@@ -43,16 +59,24 @@ def _read_witness(args: argparse.Namespace) -> Bundle:
                 f"{WITNESS_OPTIONS[next(iter(table))][0]} requires --witness",
                 fix="add --witness with the URL of etcd, such as https://192.0.2.9:2379",
             )
-        return bundle
+        return None
     if token := find_token(args.witness, [WITNESS_OPTIONS[key][0] for key in table]):
-        bundle.add_built_in_witness(settings := resolve_token(token))
+        settings = resolve_token(token)
         check_built_in_witness(token, settings)
-        return bundle
+        return settings
     table = {"endpoints": args.witness, **table}
     names = {"endpoints": "--witness"} | {key: option for key, (option, _, _) in WITNESS_OPTIONS.items()}
-    check_etcd(read_table(WitnessConfig, table, Origin(option_names=names)))
-    bundle.add_witness(table)
-    return bundle
+    config = read_table(WitnessConfig, table, Origin(option_names=names))
+    check_etcd(config)
+    files = {key.removesuffix("_file"): _read_text(path) for key, path in table.items() if key.endswith("_file")}
+    return WitnessSettings(tuple(config.urls), keep_credentials=False, user=config.user or None, **files)
+
+
+def _read_text(path: str) -> str:
+    try:
+        return read_file(path).decode()
+    except UnicodeDecodeError:
+        raise UserError(f"{path} is not UTF-8 text", fix="certificates and keys must be in PEM format") from None
 
 
 def _parse_files(texts: list[str]) -> dict[str, str]:

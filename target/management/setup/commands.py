@@ -1,9 +1,11 @@
 """The commands ``pairvol init``, ``pairvol join`` and ``pairvol site token``. [IO]
 
-Each can be repeated after a crash. ``site.toml`` is the commit point: a directory without it belongs to no site.
+Each can be repeated after a crash. The site record is the commit point: a directory without it belongs to no site.
 """
 
 import asyncio
+import secrets
+import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,34 +13,28 @@ from pathlib import Path
 from storage_model.backup.periods import parse_retention
 from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.options.address import ISCSI_PORT, Address, split_address
+from storage_model.management.witness import WitnessSettings
+from storage_model.options.address import ISCSI_PORT, Address, is_loopback
 from storage_model.options.token import JoinToken
-from storage_model.process.locations import is_witness_dir
+from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE, is_witness_dir
 from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
-from target.configuration.schema import Document
+from target.configuration.derivation import WEB_PASSWORD
+from target.configuration.site_record import DefaultStore, Setup
 from target.management.reconcile.site_volume import probe_file_data
-from target.management.setup.bundle import Bundle
-from target.management.setup.exchange import IssuerUnavailable, record_joined, redeem
+from target.management.setup.default_store import check_default_store
+from target.management.setup.exchange import IssuerUnavailable, JoinReply, record_joined, redeem
 from target.management.setup.options import LINK_PORT, VAULT_PORT
 from target.management.setup.site_directory import (
-    ADMIN_SECRET,
-    CERTIFICATE,
-    PEER_CERTIFICATE,
-    PRIVATE_KEY,
-    WEB_PASSWORD,
-    SetupRecord,
+    JOINS_FILE,
     SiteDirectory,
-    admin_document,
-    check_is_local,
+    check_can_listen,
     digest,
     find_shared_target_name,
-    generate_secret,
-    portal_of,
-    site_document,
+    name_target,
 )
 from target.management.setup.vault_settings import set_up_vault
-from target.state.drop_in_store import SECRETS_DIRECTORY
+from target.replication.link.tls import generate_certificate
 
 ARRAY_JOIN_TIMEOUT_SECONDS = 60.0
 _POLL_SECONDS = 0.1
@@ -54,140 +50,195 @@ class SiteOptions:
     link_port: int | None = None
     http: Address | None = None
     target_name: str | None = None
+    listen: Address | None = None
+    """The local address behind NAT. Its port is 0, unless that of the link or the vault is translated too."""
+    default_store: DefaultStore | None = None
 
 
 class _Site:
-    """The planned settings of the site in ``directory``. The constructor raises UserError if they cannot be applied."""
+    """The planned settings of the site in ``directory``. The constructor raises UserError if they cannot be applied.
+
+    ``serial`` is that of the token, or None for ``init``.
+    """
 
     def __init__(self, directory: SiteDirectory, options: SiteOptions, serial: str | None, *, is_stopped: bool) -> None:
-        self.directory, self.is_stopped = directory, is_stopped
-        self.drop_ins, self.record = directory.read_all(), directory.load_record()
-        old, self.link = self.drop_ins.get("site"), self.drop_ins.get("link", {}).get("remote_copy")
-        self._check_owner(old, options.name, serial)
-        self.serial: str = old["array"]["serial"] if old else serial or str(int(generate_serial()) & ~1)
-        old_listen = self.link["listen"] if self.link else self.record.listen
-        self.listen = Address(options.host, options.link_port or _port_of(old and old_listen, LINK_PORT))
-        portal = Address(options.host, options.iscsi_port or _port_of(old and portal_of(old), ISCSI_PORT))
-        http = options.http or (split_address(old["http"]["listen"]) if old and "http" in old else None)
-        old_target = find_shared_target_name(old) if old else ""
-        target = old_target if options.target_name is None else options.target_name
-        self.document = site_document(options.name, self.serial, portal, http, target)
-        if old and self.link and not self.record.pending_token:  # site set may have changed the portals
-            if options.iscsi_port not in (None, split_address(portal_of(old)).port):
-                raise UserError(f"{options.name} serves hosts at {portal_of(old)}", fix="see pairvol site set --portal")
-            if target != old_target:
-                raise UserError(
-                    f"{options.name} has the target name {old['array']['iqn']}, which cannot change any more",
-                    fix="omit --target-name",
-                )
-            self.document = old | {key: value for key, value in self.document.items() if key == "http"}
-        if self.link and str(self.listen) != old_listen:
-            raise UserError(
-                f"{options.name} has its link at {old_listen}",
-                fix="to change that, run pairvol site set --link-address",
+        self.directory = directory
+        self.is_stopped = is_stopped
+        self.stored = directory.load_record()
+        self.joins = directory.load_joins()
+        self._check_owner(options.name, serial)
+        self.setup = self._plan_setup(options, serial)
+        self.record = replace(
+            self.stored,
+            setup=self.setup,
+            web_address=options.http or self.stored.web_address,
+            default_store=options.default_store or self.stored.default_store,
+        )
+        if not is_stopped and self.record != self.stored:
+            fix = (
+                "stop it to change its name or addresses" if self.setup != self.stored.setup else "use pairvol site set"
             )
-        if not is_stopped and (self.document != old or str(self.listen) != old_listen):
-            raise UserError(
-                f"an array is running on {directory.state_dir}", fix="stop it to change its name or addresses"
-            )
-        if portal == self.listen:
-            raise UserError(
-                f"iSCSI and the link cannot share port {portal.port}", fix="choose another with --link-port"
-            )
-        check_is_local(options.host)
-        self.record = replace(self.record, listen=str(self.listen))
+            raise UserError(f"an array is running on {directory.state_dir}", fix=fix)
+        if self.setup.localize(self.setup.portals[0]) == self.setup.local_link_address:
+            port = self.setup.local_link_address.port
+            raise UserError(f"iSCSI and the link cannot share port {port}", fix="choose another with --link-port")
+        check_can_listen(options.host, self.setup.listen_host)
 
-    def _check_owner(self, old: Document | None, name: str, serial: str | None) -> None:
-        """Refuse the directory of another site. ``serial`` is that of the token, or None for ``init``."""
-        path, fix = self.directory.state_dir, "choose an empty directory with --state-dir"
-        if old is None:
+    def _check_owner(self, name: str, serial: str | None) -> None:
+        """Refuse the directory of another site."""
+        path = self.directory.state_dir
+        fix = "choose an empty directory with --state-dir"
+        if (old := self.stored.setup) is None:
             if is_witness_dir(path):
                 raise UserError(f"{path} belongs to a witness", fix=fix)
             if (path / "metadata.sqlite").exists() or not self.is_stopped:
                 raise UserError(f"{path} belongs to an array that pairvol init or join did not set up", fix=fix)
             return
-        site, is_joiner = old["array"]["site"], bool(self.record.pending_token or self.record.joined_with)
-        if site != name and not (serial and self.record.pending_token and not self.link):
-            if not self.link:
-                fix += f", or, if {site} was a typing error and has no volumes, delete this one"
-            raise UserError(f"{path} belongs to site {site}", fix=fix)
-        if serial is None and is_joiner and not self.link:
-            raise UserError(f"{path} belongs to site {site}, which is joining another site", fix=fix)
-        if serial not in (None, old["array"]["serial"]):
-            raise UserError(f"{path} belongs to a site {site} that this token is not for", fix=fix)
+        is_joiner = bool(self.joins.pending_token or self.joins.joined_with)
+        if old.site != name and not (serial and self.joins.pending_token and old.peer is None):
+            if old.peer is None:
+                fix += f", or, if {old.site} was a typing error and has no volumes, delete this one"
+            raise UserError(f"{path} belongs to site {old.site}", fix=fix)
+        if serial is None and is_joiner and old.peer is None:
+            raise UserError(f"{path} belongs to site {old.site}, which is joining another site", fix=fix)
+        if serial not in (None, old.serial):
+            raise UserError(f"{path} belongs to a site {old.site} that this token is not for", fix=fix)
+
+    def _plan_setup(self, options: SiteOptions, serial: str | None) -> Setup:
+        old = self.stored.setup or _make_default_setup(options, serial or str(int(generate_serial()) & ~1))
+        target_name = find_shared_target_name(old) if options.target_name is None else options.target_name
+        listen = options.listen or Address(old.listen_host, old.listen_port)
+        new = replace(
+            old,
+            site=options.name,
+            iqn=target_name or name_target(options.name, old.serial),
+            portals=(Address(options.host, options.iscsi_port or old.portals[0].port),),
+            link_address=Address(options.host, options.link_port or old.link_address.port),
+            listen_host=listen.host,
+            listen_port=listen.port,
+        )
+        if old.peer is None:
+            return new
+        _check_joined_site_is_unchanged(old, new)
+        return replace(new, portals=old.portals)  # site set may have changed them
 
     def save(self) -> None:
-        """Write the site's own settings. An array can start afterwards, and lets only the administrator log in."""
-        for name in (ADMIN_SECRET, *([WEB_PASSWORD] if "token_file" in self.document.get("http", {}) else [])):
-            if self.directory.read_secret(name) is None:
-                self.directory.write_secret(name, generate_secret().encode())
+        """Write the site's own settings. An array can start afterwards, and admits no host."""
+        self.directory.provide_web_password(self.record.web_address)
+        self.directory.save_joins(self.joins)
         self.directory.save_record(self.record)
-        self.directory.write({"admin": self.drop_ins.get("admin", admin_document()), "site": self.document})
+
+    def discard(self) -> None:
+        """Undo :meth:`save` in a directory that had no site."""
+        for name in (SITE_RECORD_FILE, JOINS_FILE, WEB_PASSWORD):
+            self.directory.write_secret(name, None)
+        with suppress(OSError):
+            (self.directory.state_dir / SECRETS_DIRECTORY).rmdir()
 
     def describe(self, **more: object) -> JsonObject:
-        array, http = self.document["array"], self.document.get("http", {})
+        state_dir = self.directory.state_dir
+        web = self.record.web_address
+        has_password = web is not None and not is_loopback(web.host)
+        witness = self.directory.load_catalog().catalog.witness
         return {
-            **{key: array[key] for key in ("site", "serial", "iqn")},
-            "state_dir": str(self.directory.state_dir),
-            "portal": portal_of(self.document),
-            "link": str(self.listen),
-            "http": http.get("listen"),
-            "http_password_file": str(self.directory.state_dir / http["token_file"]) if "token_file" in http else None,
-            "witness": self.directory.read_all().get("witness", {}).get("witness", {}).get("endpoints", []),
+            "site": self.setup.site,
+            "serial": self.setup.serial,
+            "iqn": self.setup.iqn,
+            "state_dir": str(state_dir),
+            "store": self.record.default_store.describe(),
+            "portal": str(self.setup.portals[0]),
+            "link": str(self.setup.link_address),
+            "http": web and str(web),
+            "http_password_file": str(state_dir / SECRETS_DIRECTORY / WEB_PASSWORD) if has_password else None,
+            "witness": [] if witness is None else list(witness.endpoints),
             "is_running": not self.is_stopped,
             **more,
         }
 
 
-def init(state_dir: Path, options: SiteOptions, witness: Bundle) -> JsonObject:
+def _make_default_setup(options: SiteOptions, serial: str) -> Setup:
+    portal = Address(options.host, ISCSI_PORT)
+    link_address = Address(options.host, LINK_PORT)
+    iqn = name_target(options.name, serial)
+    return Setup(options.name, serial, iqn, (portal,), link_address, generate_certificate(serial))
+
+
+def _check_joined_site_is_unchanged(old: Setup, new: Setup) -> None:
+    """Raise UserError if a repeated command would change a setting on which hosts or the peer depend."""
+    if new.portals[0].port != old.portals[0].port:
+        raise UserError(f"{old.site} serves hosts at {old.portals[0]}", fix="see pairvol site set --portal")
+    if new.iqn != old.iqn:
+        problem = f"{old.site} has the target name {old.iqn}, which cannot change any more"
+        raise UserError(problem, fix="omit --target-name")
+    if new.link_address != old.link_address:
+        problem = f"{old.site} has its link at {old.link_address}"
+        raise UserError(problem, fix="to change that, run pairvol site set --link-address")
+
+
+def _check_options(state_dir: Path, options: SiteOptions) -> None:
+    """Raise UserError for the mistakes that are evident before the state directory is created."""
+    if not state_dir.exists():  # otherwise it may have the local address
+        check_can_listen(options.host, "" if options.listen is None else options.listen.host)
+    if options.default_store is not None:
+        check_default_store(options.default_store)
+
+
+def init(state_dir: Path, options: SiteOptions, witness: WitnessSettings | None = None) -> JsonObject:
     """Set up the first site, and issue a token unless a second site has joined. Raises UserError."""
+    _check_options(state_dir, options)
     directory = SiteDirectory(state_dir)
-    check_is_local(options.host)  # before the directory is created
     with directory.try_lock() as is_stopped:
         site = _Site(directory, options, None, is_stopped=is_stopped)
-        if site.link or not is_stopped:
-            _check_witness_unchanged(site, witness)
-        else:
-            _store(directory, witness)
-        if site.link is None and directory.load_certificate(site.serial) is None:
-            directory.create_certificate(site.serial)
+        if witness is not None:
+            _set_witness(site, witness)
         if is_stopped:
             site.save()
-        if site.link is not None:
-            return site.describe(peer_site=site.link["peer_site"], token=None, expires_at=None)
+        if site.setup.peer is not None:
+            return site.describe(peer_site=site.setup.peer.site, token=None, expires_at=None)
         return site.describe(peer_site=None, **issue_token(state_dir))
+
+
+def _set_witness(site: _Site, witness: WitnessSettings) -> None:
+    version = site.directory.load_catalog()
+    if version.catalog.witness == witness:
+        return
+    if site.setup.peer is not None or not site.is_stopped:
+        fix = "stop the array first" if site.setup.peer is None else "run pairvol witness set"
+        raise UserError(f"{site.setup.site} has other witness settings", fix=f"to change them, {fix}")
+    catalog = replace(version.catalog, witness=witness)
+    site.directory.save_catalog(version.commit(catalog, secrets.token_hex(6), time.time()))
 
 
 def init_vault(state_dir: Path, options: SiteOptions, port: int | None, keep: str | None) -> JsonObject:
     """Set up a site that receives backups, and return its settings with its token. Raises UserError."""
-    directory = SiteDirectory(state_dir)
     if keep is not None:
         parse_retention(keep, "--keep")
-    check_is_local(options.host)
+    _check_options(state_dir, options)
+    listen_port = None if options.listen is None else options.listen.port  # that of the vault, and not of the link
+    options = replace(options, listen=options.listen and Address(options.listen.host, 0))
+    directory = SiteDirectory(state_dir)
     with directory.try_lock() as is_stopped:
         site = _Site(directory, options, None, is_stopped=is_stopped)
-        if (port or VAULT_PORT) in (site.listen.port, split_address(portal_of(site.document)).port):
-            raise UserError(f"the site already uses port {port or VAULT_PORT}", fix="choose another --vault-port")
-        token = (settings := set_up_vault(directory, options.host, port, keep, is_stopped=is_stopped)).token
-        if site.link is None and directory.load_certificate(site.serial) is None:
-            directory.create_certificate(site.serial)
+        local_port = listen_port or port or VAULT_PORT
+        if local_port in (site.setup.link_address.port, site.setup.portals[0].port):
+            raise UserError(f"the site already uses port {local_port}", fix="choose another --vault-port")
+        settings = set_up_vault(directory, site.setup, port, listen_port, keep, is_stopped=is_stopped)
         if is_stopped:
             site.save()
+        token = settings.token
         return site.describe(peer_site=None, vault=str(token.address), keep=settings.keep, vault_token=token.encode())
 
 
 def issue_token(state_dir: Path) -> JsonObject:
     """Issue a token for the second site. Earlier tokens stay valid until one is used. Raises UserError."""
     directory = SiteDirectory(state_dir)
-    drop_ins, record = directory.read_all(), directory.load_record()
-    site = drop_ins.get("site")
-    if site is not None and "link" in drop_ins:
-        peer = drop_ins["link"]["remote_copy"]["peer_site"]
+    setup = directory.load_record().setup
+    if setup is not None and setup.peer is not None:
+        peer = setup.peer.site
         raise UserError(f"{peer} has already joined", fix=f"if that site is lost, run pairvol site replace {peer}")
-    own = site and directory.load_certificate(site["array"]["serial"])
-    if not site or not own or record.pending_token:
+    if setup is None or directory.load_joins().pending_token:
         raise UserError(f"{state_dir} has no first site", fix="run pairvol site token where you ran pairvol init")
-    token = directory.issue_token(site, split_address(record.listen), own.certificate)
+    token = directory.issue_token(setup)
     return {"token": token.encode(), "expires_at": token.expires_at}
 
 
@@ -200,61 +251,61 @@ async def join(
     """
     if options.name == token.issuer:
         raise UserError(f"{token.issuer} is the site that issued the token", fix="give this site another name")
+    await asyncio.to_thread(_check_options, state_dir, options)
     directory = SiteDirectory(state_dir)
-    check_is_local(options.host)
     with directory.try_lock() as is_stopped:
         site = _Site(directory, replace(options, target_name=token.target_name), token.serial, is_stopped=is_stopped)
-        if site.listen == token.address:
+        if site.setup.link_address == token.address:
             raise UserError(
                 f"{token.issuer} has its link at {token.address}", fix="choose another --address or --link-port"
             )
-        if site.link and not site.record.pending_token:
+        if site.setup.peer is not None and not site.joins.pending_token:
             await _confirm_membership(site, token)
             reason = _explain_unused_replacement(site, token, options.name)
             return site.describe(peer_site=token.issuer, status="unchanged", reason=reason, volumes=[])
-        unconfirmed = [path for path in files.values() if path not in site.record.files.values()]
-        used = [path for path in unconfirmed if await probe_file_data(Path(path), 512)]
-        losses = tuple(Loss(LossKind.DATA, f"the data in {path} is overwritten") for path in used)
-        Plan(losses=losses).require_confirmation(is_forced=is_forced)
-        site.record = replace(site.record, pending_token=token.encode(), files=files or site.record.files)
+        await _confirm_overwriting(site, files, is_forced=is_forced)
+        site.joins = replace(site.joins, pending_token=token.encode(), files=files or site.joins.files)
         try:
-            bundle, certificate = await _redeem_with_stored_key(site, token)
+            reply = await _redeem_with_stored_key(site, token)
         except IssuerUnavailable as error:
-            site.save()
+            _pass_join_to_array(site)
             return site.describe(peer_site=token.issuer, status="pending", reason=str(error), volumes=[])
         if is_stopped:
+            directory.save_catalog(directory.load_catalog().merge(reply.catalog))
+            site.record = reply.apply_to(site.record, token, site.joins.files)
             site.save()
-            _store(directory, bundle)
-            directory.write_secret(PEER_CERTIFICATE, certificate)
             record_joined(directory, token)
         else:
-            await _wait_for_array(site)
-        volumes = [volume["name"] for each in bundle.drop_ins.values() for volume in each.get("volumes", ())]
-        return site.describe(peer_site=token.issuer, status="joined", reason=None, volumes=volumes)
+            _pass_join_to_array(site)
+            await _wait_for_array(directory)
+        return site.describe(peer_site=token.issuer, status="joined", reason=None, volumes=list(reply.volumes))
 
 
-async def _redeem_with_stored_key(site: _Site, token: JoinToken) -> tuple[Bundle, bytes]:
+async def _confirm_overwriting(site: _Site, files: dict[str, str], *, is_forced: bool) -> None:
+    unconfirmed = [path for path in files.values() if path not in site.joins.files.values()]
+    used = [path for path in unconfirmed if await probe_file_data(Path(path), 512)]
+    losses = tuple(Loss(LossKind.DATA, f"the data in {path} is overwritten") for path in used)
+    Plan(losses=losses).require_confirmation(is_forced=is_forced)
+
+
+async def _redeem_with_stored_key(site: _Site, token: JoinToken) -> JoinReply:
     """Redeem the token. The key is durable before the issuer learns of it, so that a crash does not spend the token."""
-    stored = site.directory.load_certificate(site.serial)
-    own = stored or site.directory.create_certificate(site.serial)
+    is_new = site.stored.setup is None
+    if is_new:
+        site.save()
     try:
-        return await redeem(token, site.document["array"]["site"], own, site.record)
+        return await redeem(token, site.setup, site.joins)
     except UserError:
-        if stored is None:
-            for name in (CERTIFICATE, PRIVATE_KEY):
-                site.directory.write_secret(name, None)
-            with suppress(OSError):
-                (site.directory.state_dir / SECRETS_DIRECTORY).rmdir()
+        if is_new:
+            site.discard()
         raise
 
 
 async def _confirm_membership(site: _Site, token: JoinToken) -> None:
     """Raise UserError unless a site that has joined before is still the issuer's peer."""
-    if site.record.joined_with != digest(token.secret):
-        own = site.directory.load_link_certificate(site.link)
-        record = replace(site.record, files={}, joined_with=site.record.joined_with or "init")
+    if site.joins.joined_with != digest(token.secret):
         try:
-            await redeem(token, site.document["array"]["site"], own, record)
+            await redeem(token, site.setup, replace(site.joins, files={}, joined_with=site.joins.joined_with or "init"))
         except IssuerUnavailable as error:
             raise UserError(str(error), fix="then repeat the command") from None
     if site.is_stopped:
@@ -263,7 +314,7 @@ async def _confirm_membership(site: _Site, token: JoinToken) -> None:
 
 def _explain_unused_replacement(site: _Site, token: JoinToken, name: str) -> str | None:
     """Return what has happened if a replacement token was given to the site that it was meant to replace."""
-    if not token.is_replacement or site.record.joined_with == digest(token.secret):
+    if not token.is_replacement or site.joins.joined_with == digest(token.secret):
         return None
     return (
         f"This directory has the existing state of {name}, so nothing was replaced, and the token is used up. If its"
@@ -272,31 +323,17 @@ def _explain_unused_replacement(site: _Site, token: JoinToken, name: str) -> str
     )
 
 
-async def _wait_for_array(site: _Site) -> None:
-    """Pass the token to the running array, which alone may change its configuration, and wait until it has joined."""
-    stored: SetupRecord = site.directory.load_record()
-    if stored.pending_token and stored != site.record:
-        site.directory.save_record(site.record)
+def _pass_join_to_array(site: _Site) -> None:
+    """Store the token for the array. If that is running, it alone may change the site record."""
+    if site.is_stopped:
+        site.save()
+    elif site.directory.load_joins().pending_token:  # unless it has just joined
+        site.directory.save_joins(site.joins)
+
+
+async def _wait_for_array(directory: SiteDirectory) -> None:
     for _ in range(int(ARRAY_JOIN_TIMEOUT_SECONDS / _POLL_SECONDS)):
-        if not site.directory.load_record().pending_token:
+        if not directory.load_joins().pending_token:
             return
         await asyncio.sleep(_POLL_SECONDS)
     raise UserError("the token is valid, but the running array has not completed the join", fix="see its log")
-
-
-def _store(directory: SiteDirectory, bundle: Bundle) -> None:
-    directory.store_secrets(bundle.list_secrets())
-    directory.write(bundle.drop_ins)
-
-
-def _check_witness_unchanged(site: _Site, witness: Bundle) -> None:
-    if not witness.drop_ins:
-        return
-    has_same_files = all(site.directory.read_secret(name) == data for name, data in witness.list_secrets())
-    if witness.drop_ins["witness"] != site.drop_ins.get("witness") or not has_same_files:
-        fix = "run pairvol witness set" if site.link else "stop the array first"
-        raise UserError(f"{site.document['array']['site']} has other witness settings", fix=f"to change them, {fix}")
-
-
-def _port_of(address: object, default: int) -> int:
-    return split_address(address).port if isinstance(address, str) and address else default

@@ -19,17 +19,16 @@ from storage_model.errors import UserError
 from storage_model.formats import Stored, Uint16
 from storage_model.options.address import Address, is_loopback, parse_host, peer_address
 from storage_model.options.token import SERVICE_SECRET_BYTES, WitnessToken, certificate_fingerprint
-from storage_model.process.locations import WITNESS_IDENTITY_FILE
+from storage_model.process.locations import SECRETS_DIRECTORY, WITNESS_IDENTITY_FILE, has_site_record
 from storage_model.process.service import sd_notify
 from storage_model.process.tcp import log_accept_failures
 from target.management.setup.options import WITNESS_PORT
-from target.management.setup.site_directory import SiteDirectory, check_is_local
+from target.management.setup.site_directory import SiteDirectory, check_can_listen
 from target.network.certificates import generate_service_certificate
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context
 from target.replication.witness.server import ServerCredentials, WitnessServer
 from target.runtime.signals import handle_signals
-from target.state.drop_in_store import DROP_IN_DIRECTORY, SECRETS_DIRECTORY
 from target.state.state_directory import check_is_private
 
 log = logging.getLogger("pairvol.witness")
@@ -124,7 +123,7 @@ class WitnessDirectory:
             settings = replace(old.settings, listen=listen or old.settings.listen, port=port or old.settings.port)
             _check_listen(settings.listen, settings.host)
             return replace(old, settings=settings)
-        if any((self.path / name).exists() for name in (DROP_IN_DIRECTORY, "metadata.sqlite")):
+        if has_site_record(self.path) or (self.path / "metadata.sqlite").exists():
             raise UserError(f"{self.path} belongs to an array", fix="choose an empty directory with --state-dir")
         if not host:
             raise UserError(
@@ -225,7 +224,4 @@ def _parse_host(text: str) -> str:
 
 def _check_listen(listen: str, host: str) -> None:
     parse_host(listen, "--listen", "--port")
-    try:
-        check_is_local(listen, "--address" if listen == host else "--listen")
-    except UserError as error:
-        raise (error.followed_by("behind NAT, add --listen 0.0.0.0") if listen == host else error) from None
+    check_can_listen(host, "" if listen == host else listen)

@@ -1,18 +1,20 @@
 """``pairvol config reload`` and ``pairvol config show``, drop-ins, and access to the management commands."""
 
+import asyncio
 import socket
 import stat
 import tomllib
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from target.cli.main import main
 from target.harness.arrays import Array
-from target.harness.processes import free_port
-from target.state.drop_in_store import DropInStore
+from target.harness.processes import free_port, running
 from tests.support.management import local_cli, manage
 
 CONFIG = """
@@ -47,15 +49,13 @@ async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: A
     assert [(volume["name"], volume["size"]) for volume in shown["volumes"]] == [("db", "3MiB"), ("log", "2MiB")]
 
 
-async def test_drop_ins_extend_the_file_and_the_socket_ignores_access_rules(array: Array, tmp_path: Path) -> None:
+async def test_commands_extend_the_file_and_the_socket_ignores_access_rules(array: Array, tmp_path: Path) -> None:
     state = tmp_path / "state"
     assert stat.S_IMODE((state / "admin.sock").stat().st_mode) == 0o600
     with pytest.raises(UserError, match="no command '/v1/format'"):
         await manage(state, "format")
-    drop_in = {"volumes": [{"name": "log", "size": "1MiB"}], "access": [{"initiator": "iqn.2026-11.org.example:x"}]}
-    DropInStore(state).write({"volume-log": drop_in})
-    changes = ["volume log: added", "access rule for iqn.2026-11.org.example:x: added"]
-    assert (await manage(state, "config reload"))["changes"] == changes
+    await manage(state, "volume add", name="log", size="1M")
+    await manage(state, "host add", name="iqn.2026-11.org.example:x")
     await array.kill()
     await array.start()
     assert [volume["name"] for volume in (await manage(state, "config show"))["volumes"]] == ["db", "log"]
@@ -74,13 +74,60 @@ async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: 
     await array.kill()
     await array.start()
     assert [(each["name"], each["lun"]) for each in (await manage(state, "volume list"))["volumes"]] == [("log", 1)]
-    with pytest.raises(UserError, match=r"is defined in .*site\.toml; delete its sections there"):
+    with pytest.raises(UserError, match=r"is defined in .*site\.toml; change its sections there"):
         await manage(state, "volume remove", name="log")
     assert (await manage(state, "volume add", name="new", size="1M"))["lun"] == 2
 
 
-async def test_portal_set_moves_the_listener_and_keeps_the_sessions(array: Array, tmp_path: Path) -> None:
-    state, port = tmp_path / "state", free_port()
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[ManagedSite]:
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    async with running(site):
+        yield site
+
+
+async def test_command_does_not_change_hand_written_portals(array: Array, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"the portals are set in .*site\.toml; edit them there"):
+        await manage(tmp_path / "state", "site set --portal", addresses=["127.0.0.2:3260"])
+
+
+async def test_web_ui_starts_moves_and_stops_without_a_restart(site: ManagedSite) -> None:
+    async def fetch_status(port: int) -> bytes:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        with closing(writer):
+            writer.write(b"GET /metrics HTTP/1.0\r\n\r\n")
+            return (await reader.readline()).split()[1]
+
+    first = free_port()
+    second = free_port()
+    assert (await site.cli("site", "set", "--http", f"127.0.0.1:{first}")).status == 0
+    assert await fetch_status(first) == b"200"
+    refused = await site.cli("site", "set", "--http", f"127.0.0.1:{site.port}")
+    assert refused.status == 2 and "cannot listen" in refused.error and await fetch_status(first) == b"200"
+    public = await site.cli("site", "set", "--http", f"0.0.0.0:{second}", "--json")
+    assert Path(public.json()["password_file"]).read_text() and await fetch_status(second) == b"401"
+    assert (await site.cli("site", "set", "--http", "off")).status == 0
+    for port in (first, second):
+        with pytest.raises(ConnectionRefusedError):
+            await fetch_status(port)
+
+
+async def test_new_volumes_are_in_the_default_store(site: ManagedSite, tmp_path: Path) -> None:
+    store = tmp_path / "disk"
+    assert "No such file or directory" in (await site.cli("site", "set", "--store", str(store))).error
+    store.mkdir()
+    assert (await site.cli("site", "set", "--store", str(store))).status == 0
+    assert f"{store}/db.img at berlin" in (await site.cli("volume", "add", "db", "1M")).output
+    assert (await site.cli("site", "set", "--store", str(site.state))).status == 0
+    assert f"{site.state}/log.img at berlin" in (await site.cli("volume", "add", "log", "1M")).output
+
+
+async def test_portal_set_moves_the_listener_and_keeps_the_sessions(site: ManagedSite) -> None:
+    array = site
+    state = site.state
+    port = free_port()
+    await site.manage("host add", name="iqn.2026-11.org.example:host", chap=False)
     session = await array.connect("iqn.2026-11.org.example:host")
     await manage(state, "site set --portal", addresses=[f"127.0.0.1:{port}"])
     with pytest.raises(UserError, match=rf"portal 198.51.100.77:{port}: cannot listen"):

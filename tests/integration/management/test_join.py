@@ -14,11 +14,13 @@ import pytest
 from initiator_shim.initiator.session_errors import LoginRefused
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
+from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
+from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from target.harness.waiting import wait_until
 from target.management.execution.context import FIRST_CONNECTION_SECONDS
 from target.management.setup import commands, exchange
-from target.management.setup.exchange import MAX_CLIENTS, PREAMBLE, send_request
+from target.management.setup.exchange import PREAMBLE, send_request
 from target.management.setup.site_directory import SiteDirectory
 
 WITNESS = "http://127.0.0.1:1"
@@ -34,8 +36,8 @@ async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
 
 def expire_tokens(site: ManagedSite) -> None:
     directory = SiteDirectory(site.state)
-    record = directory.load_record()
-    directory.save_record(replace(record, issued=[replace(each, expires_at=0) for each in record.issued]))
+    record = directory.load_joins()
+    directory.save_joins(replace(record, issued=[replace(each, expires_at=0) for each in record.issued]))
 
 
 async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp_path: Path) -> None:
@@ -55,7 +57,7 @@ async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp
         assert [path.name for path in paris.state.iterdir()] == ["lock"]
     with pytest.raises(UserError, match="malformed join request"):
         await send_request(token, {"secret": "x"})
-    idle = [(await asyncio.open_connection(*token.address))[1] for _ in range(2 * MAX_CLIENTS)]
+    idle = [(await asyncio.open_connection(*token.address))[1] for _ in range(HTTP_CONNECTION_LIMITS[0])]
     for writer in idle:
         writer.write(PREAMBLE)
     joined = await paris.join(text)
@@ -63,17 +65,18 @@ async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp
         writer.close()
     assert (joined["status"], joined["witness"]) == ("joined", [WITNESS])
     assert (await paris.join(text))["status"] == "unchanged"
-    moved = SiteDirectory(paris.state).read_all()["site"]
-    moved["portal_groups"][0]["portals"].append("127.0.0.3:3260")  # as pairvol site set --portal does
-    SiteDirectory(paris.state).write({"site": moved})
+    directory = SiteDirectory(paris.state)
+    second_portal = Address("127.0.0.3", 3260)  # as from pairvol site set --portal
+    moved = directory.load_record().with_setup(lambda setup: replace(setup, portals=(*setup.portals, second_portal)))
+    directory.save_record(moved)
     await paris.join(text)
-    assert SiteDirectory(paris.state).read_all()["site"] == moved
+    assert directory.load_record() == moved
     for used in (text, spare):
         with pytest.raises(UserError, match=r"already been used; .* only if paris is lost, .* site replace paris$"):
             await rome.join(used)
     stored = [b"".join(file.read_bytes() for file in site.state.glob("secrets/*")) for site in (berlin, paris)]
     assert not any(secret.encode() in each for each in stored for secret in (text, token.secret.hex()))
-    assert (berlin.state / "secrets/link.key").read_bytes() not in stored[1]
+    assert [each.count(b"BEGIN PRIVATE KEY") for each in stored] == [1, 1]
     assert {stat.S_IMODE(file.stat().st_mode) for file in paris.state.glob("secrets/*")} == {0o600}
     with pytest.raises(LoginRefused):
         await berlin.connect("iqn.2026-11.org.example:stranger")
@@ -104,7 +107,6 @@ async def test_join_before_the_first_start_is_completed_by_the_array(sites: Mana
     await sites.linked()
     berlin, paris = [await sites[site].manage("config show") for site in ("berlin", "paris")]
     assert paris["witness"] == berlin["witness"] and paris["remote_copy"]["peer_site"] == "berlin"
-    assert len({(site.state / "secrets/admin.chap").read_bytes() for site in (sites.berlin, sites.paris)}) == 1
     await wait_until(lambda: "site paris: joined berlin" in sites.paris.log, within=60)
     assert (await sites.paris.join(token))["status"] == "unchanged"
 
@@ -125,7 +127,7 @@ async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
 ) -> None:
     token, replace_file, allowed = sites.berlin.init(WITNESS), SiteDirectory._replace_file, 0
     await sites.berlin.start()
-    broken = sites.berlin.state / "config.d/.link.toml.new"
+    broken = sites.berlin.state / "secrets/.site.json.new"
     broken.mkdir()
     assert "berlin cannot accept the join yet" in (await sites.paris.join(token))["reason"]
     broken.rmdir()
@@ -144,7 +146,7 @@ async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
             break
         except SystemError:
             continue
-    assert 5 < writes < 99
+    assert 2 < writes < 99
     await sites.paris.start()
     await sites.linked()
 

@@ -36,7 +36,7 @@ class Erased(Message, frozen=True):
 
 @step("test.erase")
 async def erase(context: Context, request: EraseRequest) -> Erased:
-    await context.apply({request.name: None})
+    await context.change_record(lambda record: record.with_volume(request.name, None))
     return Erased(request.name)
 
 
@@ -70,27 +70,27 @@ def bench() -> Bench:
 async def test_unknown_or_mistyped_argument_is_refused(bench: Bench, arguments: JsonObject) -> None:
     with pytest.raises(UserError, match=r"^erase: "):
         await bench.run(Plan(), **arguments)
-    bench.reloader.apply.assert_not_called()
+    bench.reloader.change_record.assert_not_called()
 
 
 @pytest.mark.parametrize("force", [False, True])
 async def test_dry_run_returns_the_plan_and_changes_nothing(bench: Bench, force: bool) -> None:
     assert Plan.from_json(await bench.run(LOSSY, dry_run=True, force=force)) == LOSSY
-    bench.reloader.apply.assert_not_called()
+    bench.reloader.change_record.assert_not_called()
 
 
 async def test_loss_is_named_and_needs_force(bench: Bench) -> None:
     with pytest.raises(UserError, match=r"the data of db is erased; .* --force"):
         await bench.run(LOSSY)
-    bench.reloader.apply.assert_not_called()
+    bench.reloader.change_record.assert_not_called()
     assert await bench.run(LOSSY, force=True) == {"name": "db"}
-    bench.reloader.apply.assert_called_once()
+    bench.reloader.change_record.assert_called_once()
 
 
 async def test_change_before_the_plan_is_a_bug(bench: Bench) -> None:
     with pytest.raises(RuntimeError, match="has not presented a plan"):
         await bench.run(None, dry_run=True)
-    bench.reloader.apply.assert_not_called()
+    bench.reloader.change_record.assert_not_called()
 
 
 async def test_space_is_reserved_until_the_command_ends(bench: Bench, tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ async def test_space_is_reserved_until_the_command_ends(bench: Bench, tmp_path: 
         await bench.run(plan, meanwhile=lambda: bench.run(plan, force=True))
     with pytest.raises(UserError, match="not enough space"):
         await bench.run(plan + plan, dry_run=True)
-    bench.reloader.apply.assert_not_called()
+    bench.reloader.change_record.assert_not_called()
     await bench.run(plan)
 
 

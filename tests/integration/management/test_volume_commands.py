@@ -17,11 +17,12 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.management import JsonObject
+from target.configuration.volumes import Pending
 from target.harness.waiting import wait_until
-from target.state.drop_in_store import DropInStore
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables
+from tests.support.site_records import mark_pending
 
 KILLS = int(os.environ.get("PAIRVOL_VOLUME_KILLS", "2"))
 CONCURRENT_ADDS = int(os.environ.get("PAIRVOL_VOLUME_ADDS", "8"))
@@ -141,23 +142,12 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     assert (await add(b, "huge", "10T", mode="active/active"))["state"] == "in sync"
     print(f"a thin pair of 10 TiB took {time.monotonic() - started:.1f} s")
 
-    drop_in = DropInStore(a.state).read_all()["volume-db"]
-    drop_in["volumes"][0]["pending"] = "create"  # as after a crash before the last step
-    DropInStore(a.state).write({"volume-db": drop_in})
-    await manage(a.state, "config reload")
-    assert "pairvol volume add has not finished" in (await local_cli(a.state, "health")).output
-    assert (await a.read(0, 0)).status != 0 and (await b.write(0, 0, DATA)).status == 0
-    await add(b, "db", **SHOP)
-    assert (await a.read(0, 0)).data_in == DATA
-
     assert (await add(b, "plain", mode="active/passive", fence="data"))["warning"] == ""
     assert (await b.write((await list_volumes(b))["plain"]["lun"], 0, DATA)).status == 0
     assert (await local_cli(b.state, "cci", "pairsplit", "-S", "plain")).status == 0
     for array in (a, b):
-        drop_in = DropInStore(array.state).read_all()["volume-plain"]
-        drop_in["volumes"][0]["pending"] = "create"  # the mark does not prove that the volume is empty
-        DropInStore(array.state).write({"volume-plain": drop_in})
-        await manage(array.state, "config reload")
+        await mark_pending(array, "plain", Pending.CREATE)  # the mark does not prove that the volume is empty
+    await arrays.linked()
     with pytest.raises(
         UserError, match=r"has data at both .* run pairvol cci paircreate plain --overwrite at the site"
     ):

@@ -4,7 +4,7 @@ import asyncio
 import os
 import shutil
 import tomllib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -18,15 +18,15 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import Reloader
-from target.configuration.config import ArrayConfig, assign_default_files, parse_document
-from target.configuration.drop_ins import merge_drop_ins
+from target.configuration.config import ArrayConfig, read_document
+from target.configuration.derivation import NOBODY, Sources, derive_config
 from target.configuration.schema import Document
 from target.management.commands.table import COMMANDS
 from target.management.commands.volume.facts import open_volume
 from target.management.execution import context, space
 from target.management.services.command_service import ManagementService
 from target.snapshots.file_store import SideFileDirectory
-from target.state.drop_in_store import DropInStore
+from target.state.site_files import SiteFiles
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import access_store
 from tests.support.hung_mount import hung
@@ -45,13 +45,16 @@ class Site:
     def _read_file(self) -> Document:
         return tomllib.loads(self.text)
 
-    def _build_config(self, file: Document, drop_ins: Mapping[str, Document]) -> ArrayConfig:
-        document = merge_drop_ins(file, drop_ins, str(self.state))
-        return assign_default_files(parse_document(document, "site.toml"))
+    def _build_config(self, sources: Sources) -> ArrayConfig:
+        config = derive_config(read_document(sources.file, "site.toml"), sources.record, sources.catalog)
+        config.check()
+        return config
 
     async def restart(self) -> None:
         await self.stop()
-        self.array = Array.open(self._build_config(self._read_file(), DropInStore(self.state).read_all()))
+        files = SiteFiles(self.state)
+        sources = Sources(self._read_file(), files.load_record(), files.load_catalog().catalog)
+        self.array = Array.open(self._build_config(sources))
         reloader = Reloader(self.array, self._build_config, self._read_file)
         service = ManagementService(self.array, reloader)
         self.context = service.new_context("a test", is_local=True)
@@ -77,10 +80,12 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
     await site.stop()
 
 
-async def test_unusable_file_is_refused_before_a_drop_in_is_written(
+async def test_unusable_file_is_refused_before_the_record_is_written(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(DropInStore, "write", lambda store, changes: pytest.fail("a crash now would prevent a start"))
+    monkeypatch.setattr(
+        SiteFiles, "save_record", lambda files, record: pytest.fail("a crash now would prevent a start")
+    )
     too_much = f"{shutil.disk_usage(site.state).total // MIB + 1}M"
     with pytest.raises(UserError, match="not enough free space"):
         await site.run("volume add", name="new", size=too_much, full=True)
@@ -114,7 +119,7 @@ async def test_file_of_a_volume_that_has_left_the_list_can_be_added_again(
         await may_end.wait()
 
     monkeypatch.setattr(site.array.volumes, "record_files", pause)
-    removal = asyncio.create_task(site.context.reloader.apply({"volume-db": None}))
+    removal = asyncio.create_task(site.context.reloader.change_record(lambda record: record.with_volume("db", None)))
     await has_removed.wait()
     assert [each["name"] for each in (await site.run("volume list"))["volumes"]] == ["old"]
     monkeypatch.setattr(context, "PROGRESS_DELAY_SECONDS", 0.05)
@@ -132,17 +137,13 @@ async def test_hung_reload_does_not_block_other_commands(site: Site, monkeypatch
         pass
 
 
-async def test_volume_that_is_also_hand_written_is_not_erased(site: Site) -> None:
-    original = site.text
+async def test_volume_belongs_either_to_the_file_or_to_the_commands(site: Site) -> None:
+    for command, arguments in (("volume grow", {"size": "2M"}), ("volume remove", {"force": True})):
+        with pytest.raises(UserError, match=r"volume old .*is defined in site\.toml; .*config reload"):
+            await site.run(command, name="old", **arguments)
     site.text += '[[volumes]]\nname = "db"\nsize = "1MiB"\nfile = "db.img"\n'
-    await site.run("config reload")
-    with pytest.raises(UserError, match=r"also in site\.toml"):
-        await site.run("volume remove", name="db", erase=True)
-    assert (site.state / "db.img").stat().st_size == MIB
-    site.text = original
-    await site.run("config reload")
-    await site.run("volume remove", name="db", erase=True)
-    assert not (site.state / "db.img").exists()
+    with pytest.raises(UserError, match=r"site\.toml: volumes\[1\]: volume db belongs to pairvol volume add"):
+        await site.run("config reload")
 
 
 async def test_file_of_an_offline_volume_is_not_erased(site: Site) -> None:
@@ -235,14 +236,14 @@ async def test_new_volume_inherits_the_hosts_of_a_deleted_namesake_only_with_for
     await site.run("volume add", name="old", size="1M", force=True)
 
 
-async def test_hosts_cannot_change_while_the_catalog_is_missing(site: Site) -> None:
+async def test_hosts_are_locked_out_and_cannot_change_while_the_catalog_is_missing(site: Site) -> None:
     await site.run("host add", name=HOST, volumes=["db"])
     await site.stop()
     (site.state / "secrets" / "catalog.json").unlink()
     await site.restart()
     with pytest.raises(UserError, match="the catalog of this site is missing"):
         await site.run("host add", name=f"{HOST}-other")
-    assert [rule.initiator for rule in site.array.config.access] == [HOST]
+    assert [rule.initiator for rule in site.array.config.access] == [NOBODY]
 
 
 async def test_offline_volume_lends_its_wwid_to_no_other(site: Site) -> None:

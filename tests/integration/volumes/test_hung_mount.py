@@ -52,7 +52,7 @@ async def test_volume_is_offline_until_its_mount_responds(
             array = await stack.enter_async_context(started_array(config))
             assert array.volumes.offline.volume_names == {"v"} and list(array.volumes) == ["other"]
         await wait_until(lambda: not store_access._calls, what="the end of the thread")
-        assert "volume v: offline -> online" in await Reloader(array, lambda file, drop_ins: config).apply({})
+        assert "volume v: offline -> online" in await Reloader(array, lambda sources: config).reapply()
 
 
 async def test_file_beside_the_configuration_keeps_only_the_missing_volume_offline(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ class Mutant(NamedTuple):
 
 
 MUTANTS = {
-    "intent-forgotten": Mutant(intents, "_load", lambda drop_ins: {}, "remove-local/kill-berlin/[6-8]"),
+    "intent-forgotten": Mutant(intents, "_load", lambda reloader: {}, "remove-local/kill-berlin/[6-8]"),
     "new-file-not-synced": Mutant(
         file_volume, "persist_new_file", lambda descriptor, path: None, "add-local/power-berlin/[5-7]"
     ),

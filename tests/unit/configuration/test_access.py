@@ -14,7 +14,7 @@ from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
 from target.cli.commands.serve import load_configuration
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
-from target.configuration.config import parse_config, parse_document
+from target.configuration.config import parse_config, read_document
 from target.configuration.credentials import load_access_rules
 from target.configuration.options import parse_access_option
 from target.configuration.schema import Origin
@@ -197,7 +197,7 @@ def test_rule_with_an_unknown_lun_is_rejected() -> None:
 
 def test_too_many_rules_are_rejected() -> None:
     with pytest.raises(UserError, match="1025 access rules, at most 1024"):
-        parse_document({"array": {}, "access": [{}] * 1025}, "a.toml")
+        read_document({"array": {}, "access": [{}] * 1025}, "a.toml")
 
 
 # ------------------------------------------------------------------------------------------------------ the secrets

@@ -18,7 +18,7 @@ from target.configuration.options import list_settings, parse_volume_option
 from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.schema import parse_address
-from target.configuration.volumes import VolumeConfig, list_add_options
+from target.configuration.volumes import VolumeConfig
 from target.harness.processes import ROOT
 
 GOOD = """
@@ -407,11 +407,6 @@ def test_invalid_volume_option_gives_the_exact_error(option: str, line: str) -> 
     with pytest.raises(UserError) as error:
         parse_volume_option(option, 0)
     assert str(error.value) == f"--volume {option}: {line}"
-
-
-def test_volume_add_offers_every_setting() -> None:
-    settings = list_settings(VolumeConfig).keys() - {"name", "size", "provisioning"}  # NAME, SIZE and --full
-    assert list_add_options().keys() == {f"--{name}" for name in settings}
 
 
 def test_help_mentions_every_setting() -> None:

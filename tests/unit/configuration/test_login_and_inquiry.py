@@ -7,7 +7,7 @@ import pytest
 from storage_model.errors import UserError
 from target.array.emulation import make_identity
 from target.cli.commands.serve import load_configuration
-from target.configuration.config import config_document, parse_config, parse_document
+from target.configuration.config import config_document, parse_config, read_document
 from target.configuration.options import parse_volume_option
 from target.configuration.reload import volume_changes
 from target.scsi.unit.logical_unit import UnitIdentity
@@ -26,7 +26,7 @@ pairs = [{name = "p", volume = "v"}]
 def test_settings_survive_rendering_and_options_override_single_keys(tmp_path: Path) -> None:
     config = parse_config(CONFIG, "f")
     assert config.volumes[0].inquiry_fields == {"vendor": "ACME", "product": "Big disk", "revision": "1.0"}
-    assert parse_document(config_document(config), "f") == config
+    assert read_document(config_document(config), "f") == config
     (file := tmp_path / "a.toml").write_text(CONFIG)
     login = load_configuration(["--config", str(file), "--login", "MaxBurstLength=512"])[0].login
     assert dict(login) == {"MaxBurstLength": "512", "HeaderDigest": "CRC32C", "DefaultTime2Wait": "0"}

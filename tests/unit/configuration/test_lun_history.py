@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Any
 
-from target.configuration.config import parse_document
+from target.configuration.config import read_document
 from target.configuration.lun_history import MAX_REMOVED_VOLUMES, LunHistory, LunRecord, assign_numbers, update_history
-from target.state.drop_in_store import DropInStore
+from target.state.site_files import SiteFiles
 
 
 class Site:
@@ -15,7 +15,7 @@ class Site:
     def load(self, *volumes: str | dict[str, Any]) -> dict[str, int]:
         """Apply a configuration, and return the LUNs by volume name."""
         entries = [{"size": "1MiB"} | ({"name": each} if isinstance(each, str) else each) for each in volumes]
-        parsed = parse_document({"array": {}, "volumes": assign_numbers(entries, self.history)}, "site.toml").volumes
+        parsed = read_document({"array": {}, "volumes": assign_numbers(entries, self.history)}, "site.toml").volumes
         self.history = update_history(self.history, parsed)
         return {volume.name: volume.lun for volume in parsed}
 
@@ -44,4 +44,4 @@ def test_freed_lun_is_reused_only_after_many_removals() -> None:
 
 def test_history_is_read_from_the_state_directory(tmp_path: Path) -> None:
     (tmp_path / "luns.json").write_text('[["db", 3, 4, null, true]]')
-    assert DropInStore(tmp_path).read_lun_history() == (LunRecord("db", 3, 4, None, is_removed=True),)
+    assert SiteFiles(tmp_path).read_lun_history() == (LunRecord("db", 3, 4, None, is_removed=True),)

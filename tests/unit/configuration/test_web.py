@@ -56,12 +56,6 @@ def test_bad_key_is_named_in_the_error(keys: str, error: str) -> None:
         parse_config(f"{ARRAY}[http]\n{keys}", "a.toml")
 
 
-@pytest.mark.parametrize("new", [ARRAY, SECTION.replace("0.0.0.0", "127.0.0.1"), SECTION.replace("//b", "//c")])
-def test_reload_that_changes_the_section_is_refused(new: str) -> None:
-    with pytest.raises(UserError, match=r"^a\.toml: \[http\] cannot change"):
-        volume_changes(parse_config(SECTION, "a.toml"), parse_config(new, "a.toml"))
-
-
 def test_reload_may_change_the_host_names() -> None:
     new = parse_config(f'{SECTION}hosts = ["san.example.org"]', "a.toml")
     volume_changes(parse_config(SECTION, "a.toml"), new)

@@ -45,10 +45,10 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
         doubt = _find_cause(array, name)
         await context.present(Plan() if doubt is None else await _plan(context, volume, doubt, request.same_data))
         if doubt is not None:
-            await context.apply({})  # the original may be back, or another disk may have taken the path
+            await context.reloader.reapply()  # the original may be back, or another disk may have taken the path
             if (current := _find_cause(array, name)) is not None and current.args == doubt.args:
                 await _resolve(array, volume, current, has_same_data=request.same_data)
-                await context.apply({})
+                await context.reloader.reapply()
     problem, served = str(_find_cause(array, name) or ""), array.volumes.get(name)
     if served is not None and served.control is not None and served.control.replica.is_rolled_back:
         problem = "its replica needs a resync; see pairvol health"

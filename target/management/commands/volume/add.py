@@ -5,7 +5,6 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 from msgspec.structs import asdict
@@ -23,16 +22,15 @@ from storage_model.pair.states import PairRole, PairState
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.configuration.config import ArrayConfig
-from target.configuration.device_profiles.files import SHIPPED, attach_device_profile
 from target.configuration.lun_history import first_free
-from target.configuration.schema import Document, Origin, read_table, write_table
+from target.configuration.schema import Document, Origin, read_table
+from target.configuration.site_record import Store
 from target.configuration.volumes import (
     MAX_LUN,
     RESTORING,
     Pending,
     VolumeConfig,
     check_name,
-    list_add_options,
     parse_volume_size,
 )
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
@@ -40,6 +38,7 @@ from target.management.commands.volume.facts import (
     InspectedSite,
     VolumeFacts,
     VolumeRequest,
+    check_is_managed,
     describe_lost_registration,
     inspect_sites,
     list_dead_hosts,
@@ -56,18 +55,20 @@ from target.management.reconcile.site_volume import probe_file_data
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
-from target.volumes.store_access import access_store
 
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
 _EXAMPLE_SIZE = "100G"
+_STORE_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user")
+_VOLUME_KEYS = (*_STORE_KEYS, "block", "physical", "write_protected", "quorum")
+"""The fields of the request that are also keys of ``[[volumes]]``, whose parser validates them."""
+_OPTION_NAMES = {key: f"--{key.replace('_', '-')}" for key in _VOLUME_KEYS}
 _LINUX_WWID = re.compile(r"3(6[0-9a-f]{31}|[235][0-9a-f]{15})")  # "3", then an NAA designator (SPC-4 7.8.6.6)
 
 
 class _StoreRequest(Request, frozen=True):
     name: str
     settings: VolumeSettings
-    file: str | None = None
 
 
 class _FillRequest(Request, frozen=True):
@@ -83,7 +84,7 @@ class _DeadHostsRequest(Request, frozen=True):
 
 
 class _NewStore(Message, frozen=True):
-    """The store that a site would use for a volume that it does not have. ``path`` may be a URL, or "memory"."""
+    """The store that a site would use for a volume that it does not have. ``path`` may be a URL."""
 
     path: str
     has_data: bool
@@ -92,11 +93,11 @@ class _NewStore(Message, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Addition:
-    """The planned entry of a replicated volume. ``own_store`` has the keys of this site's store, if it was given."""
+    """The planned entry of a replicated volume. ``own_store`` is this site's store, if it was given."""
 
     entry: VolumeEntry
     plan: Plan
-    own_store: Document | None
+    own_store: Store | None
     wwid: str | None
     dead_hosts: tuple[str, ...]
     """The hosts whose registrations the local volumes lose, because a pair cannot inherit them."""
@@ -104,21 +105,21 @@ class Addition:
 
 async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResult:
     """Add a volume, or replicate a local one. Return its LUN, WWID and URLs once it is protected."""
-    name, wanted = request.name, await attach_profile(context, request, parse_volume(context, request))
+    name = request.name
+    wanted = parse_volume(context, request)
     settings = parse_settings(context, request, wanted)
     if settings.mode is Mode.LOCAL:
-        result = await _add_local(context, request, wanted, settings)
-        return replace(result, warning=context.array.volumes.explain_login_keys(wanted))
+        return await _add_local(context, request, wanted, settings)
     async with changing_catalog(context, needs_peer=True) as change:
         with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
             await change.wait_for_removal(name)
         before = await inspect_sites(change.sites, name)
-        _check_same_options(context, request, wanted)
+        _check_same_options(context, request)
         settings = replace(settings, size_bytes=await _find_size(context, request, wanted, before))
-        for site, file in zip(before, (request.file, request.peer_file), strict=True):
+        for site, file in zip(before, (request.file, None), strict=True):
             _check_existing(site, request, settings, file)
             _check_wwid_unused(site, request)
-        if addition := await plan_addition(change, before, name, settings, (request, wanted)):
+        if addition := await plan_addition(change, before, name, settings, request):
             await context.present(addition.plan)
             await replicate(change, name, addition)
         else:
@@ -130,42 +131,31 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
 
 def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
     """Return the request as a ``[[volumes]]`` section, with a placeholder for a default file. Raises UserError."""
-    options = {key.name: option for option, key in list_add_options().items()}
-    if unknown := request.options.keys() - (options.keys() - asdict(request).keys()):
-        raise UserError(f"volume add has no option {min(unknown)[:40]!r}", fix="see pairvol volume add --help")
-    values: Document = {"name": check_name(request.name, "volume name"), **request.options, "quorum": request.quorum}
-    if request.block != 512:  # a device profile replaces the defaults, but no value that is given
-        values["block"] = request.block
+    keys = {key: value for key in _VOLUME_KEYS if (value := getattr(request, key)) is not None}
+    values: Document = {"name": check_name(request.name, "volume name"), **keys}
     if request.full:
         values["provisioning"] = "full"
     if request.size is not None:
         values["size"] = str(parse_volume_size(request.size, "size", "--{key} {value}"))
-    stores = [
-        options[key] for key in ("file", "memory", "nbd", "rbd") if request.options.get(key, asdict(request).get(key))
-    ]
-    is_existing = bool(stores) and stores != ["--memory"]
-    paths = [str(path) for path in (request.file, request.peer_file, values.get("ceph_conf")) if path is not None]
+    stores = [_OPTION_NAMES[key] for key in ("file", "nbd", "rbd") if key in keys]
+    paths = [path for path in (request.file, request.ceph_conf) if path is not None]
     for is_invalid, message in (
         (stores[1:], f"{' and '.join(stores)} are different backing stores; give only one"),
         (
-            (is_existing or paths) and not context.is_local,
-            "--file, --peer-file, --nbd and --rbd work only on the array's machine; run the command there",
+            (stores or paths) and not context.is_local,
+            "--file, --nbd and --rbd work only on the array's machine; run the command there",
         ),
-        (not all(map(os.path.isabs, paths)), "--peer-file must be an absolute path"),
+        (not all(map(os.path.isabs, paths)), "--file and --ceph-conf must be absolute paths"),
         (
-            values.get("write_protected") and not is_existing,
+            request.write_protected and not stores,
             "--write-protected requires --file, --nbd or --rbd; add one, such as --file /srv/disk.img",
-        ),
-        (
-            values.get("memory") and request.size is None,
-            f"--memory requires SIZE; add it after the name, such as {_EXAMPLE_SIZE}",
         ),
     ):
         if is_invalid:
             raise UserError(message, fix="")
-    if request.file is not None or not stores:
-        values["file"] = request.file or f"{request.name}.img"
-    return read_table(VolumeConfig, values, Origin(option_names=options))
+    if not stores:
+        values["file"] = f"{request.name}.img"
+    return read_table(VolumeConfig, values, Origin(option_names=_OPTION_NAMES))
 
 
 def check_fence(fence: str | None, mode: Mode) -> None:
@@ -192,20 +182,10 @@ def choose_default_fence(config: ArrayConfig, settings: VolumeSettings) -> str:
     return "never"
 
 
-async def attach_profile(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeConfig:
-    """Return ``wanted`` with the device profile of ``--emulate``, if any. Raises UserError."""
-    if wanted.emulate is None:
-        return wanted
-    if request.wwid is not None:
-        raise UserError("--wwid and --emulate both determine the WWID", fix="omit one of them")
-    if wanted.emulate not in SHIPPED and not context.is_local:
-        raise UserError("--emulate FILE works only on the array's machine", fix="run the command there")
-    return await access_store(SHIPPED.get(wanted.emulate, Path(wanted.emulate)), partial(attach_device_profile, wanted))
-
-
 def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
     """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
-    mode, lun, needs_pair = request.mode, request.lun, request.group or request.peer_file
+    mode = request.mode
+    lun = request.lun
     check_fence(request.fence, mode)
     for is_invalid, message in (
         (
@@ -214,8 +194,8 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
             " or omit the option",
         ),
         (
-            mode is Mode.LOCAL and needs_pair,
-            "--group and --peer-file require --active-active or --active-passive; add one",
+            mode is Mode.LOCAL and request.group,
+            "--group requires --active-active or --active-passive; add one",
         ),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
         (
@@ -261,15 +241,13 @@ async def _find_size(
     raise UserError(f"the size of volume {request.name} is missing", fix=fix)
 
 
-def _check_same_options(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> None:
-    """Raise UserError if this site has the volume, but without one of the requested ``options``."""
+def _check_same_options(context: Context, request: VolumeAddRequest) -> None:
+    """Raise UserError if this site has the volume, but without one of the options that its peer does not compare."""
     if (config := open_volume(context, request.name).config) is None:
         return
-    for option, key in list_add_options().items():
-        compared = "device_profile" if key.name == "emulate" else key.attribute  # the volume has a copy of the file
-        if key.name in request.options and getattr(config, compared) != getattr(wanted, compared):
-            value = getattr(wanted, key.attribute)
-            argument = option if value is True else f"{option} {value}"
+    for key in ("nbd", "rbd", "ceph_conf", "ceph_user", "write_protected"):
+        if (value := getattr(request, key)) and getattr(config, key) != value:
+            argument = _OPTION_NAMES[key] if value is True else f"{_OPTION_NAMES[key]} {value}"
             raise UserError(
                 f"volume {request.name} exists at {context.site} without {argument}",
                 fix="repeat the original options, or choose another name",
@@ -316,12 +294,8 @@ async def _import_wwid(context: Context, name: str, wwid: str | None) -> None:
 @step("volume.choose-store", is_read_only=True)
 async def choose_store(context: Context, request: _StoreRequest) -> _NewStore:
     """Return the store for a volume that this site does not have. Raises UserError if the volume cannot be added."""
-    if request.file is not None and not context.is_local:
-        require_trusted_link(context.array)  # the answer reveals files
-    path = await open_volume(context, request.name).choose_file(
-        request.settings, request.file, is_trusted=context.is_local
-    )
-    return await _examine_file(path, request.settings)
+    store = await open_volume(context, request.name).choose_store(request.settings)
+    return _NewStore(store.location, has_data=False, allocated_bytes=0)
 
 
 async def _examine_file(path: Path, settings: VolumeSettings) -> _NewStore:
@@ -329,16 +303,19 @@ async def _examine_file(path: Path, settings: VolumeSettings) -> _NewStore:
 
 
 async def _choose_own_store(
-    context: Context, request: VolumeAddRequest, wanted: VolumeConfig, settings: VolumeSettings
-) -> tuple[_NewStore, Document]:
-    """Return the store of a new volume at this site, and its keys for ``VolumeDropIn.create``. Raises UserError."""
-    keys = {name: value for name, value in write_table(wanted).items() if name in request.options}
-    if wanted.file is None:  # a server's store is assumed to have data, so that no initial copy overwrites it
-        return _NewStore(wanted.remote_url or "memory", not wanted.memory, 0), keys
-    path = await open_volume(context, request.name).choose_file(
-        settings, request.file, is_trusted=context.is_local, is_read_only=wanted.write_protected
-    )
-    return await _examine_file(path, settings), keys | {"file": str(path)}
+    context: Context, request: VolumeAddRequest, settings: VolumeSettings
+) -> tuple[_NewStore, Store]:
+    """Return the store of a new volume at this site, as the plan and as the record need it. Raises UserError."""
+    volume = open_volume(context, request.name)
+    if request.file is not None:
+        path = await volume.choose_file(settings, request.file, is_read_only=request.write_protected)
+        return await _examine_file(path, settings), Store(file=str(path))
+    if request.nbd is None and request.rbd is None:
+        store = await volume.choose_store(settings)
+        return _NewStore(store.location, has_data=False, allocated_bytes=0), store
+    store = Store(**{key: getattr(request, key) for key in _STORE_KEYS})
+    # A server's store is assumed to have data, so that no initial copy overwrites it.
+    return _NewStore(store.location, has_data=True, allocated_bytes=0), store
 
 
 @step("volume.plan-space", is_read_only=True)
@@ -357,16 +334,16 @@ def _plan_store(site: InspectedSite, store: _NewStore, settings: VolumeSettings)
 async def _plan_filling(site: InspectedSite, path: str, settings: VolumeSettings, data_bytes: int) -> Plan:
     """Return the space that the store ``path`` needs if the volume has ``data_bytes`` of data."""
     size_bytes = data_bytes if settings.is_thin else settings.size_bytes
-    is_needed = size_bytes and os.path.isabs(path)  # not for memory or a URL
+    is_needed = size_bytes and os.path.isabs(path)  # not for a URL
     return await site.site.run(plan_space, _FillRequest(path, size_bytes)) if is_needed else Plan()
 
 
-async def plan_new_file(
+async def plan_new_store(
     site: InspectedSite, name: str, settings: VolumeSettings, file: str | None, data_bytes: int
 ) -> Plan:
-    """Return the space for ``data_bytes`` of a new volume in ``file``, or else in the default file of ``site``."""
-    store = await site.site.run(choose_store, _StoreRequest(name, settings, file))
-    return await _plan_filling(site, store.path, settings, data_bytes)
+    """Return the space for ``data_bytes`` of a new volume in ``file``, or else in the default store of ``site``."""
+    path = file or (await site.site.run(choose_store, _StoreRequest(name, settings))).path
+    return await _plan_filling(site, path, settings, data_bytes)
 
 
 def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str, requested: int | None) -> int:
@@ -415,7 +392,7 @@ async def _add_local(
         (here,), others = await inspect_sites([context], volume.name), []
         with suppress(UserError):
             others = await inspect_sites([context.peer], volume.name)
-        _check_same_options(context, request, wanted)
+        _check_same_options(context, request)
         settings = replace(settings, size_bytes=await _find_size(context, request, wanted, [here]))
         _check_existing(here, request, settings, request.file)
         for site in (here, *others):
@@ -431,17 +408,19 @@ async def _add_local(
                 settings,
                 lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
             )
-            store, keys = await _choose_own_store(context, request, wanted, settings)
+            new, store = await _choose_own_store(context, request, settings)
             exposure = plan_inherited_hosts(change, volume.name, [here], here)
-            space = await _plan_filling(here, store.path, settings, 0)
+            space = await _plan_filling(here, new.path, settings, 0)
             await context.present(
-                _plan_store(here, store, settings)
+                _plan_store(here, new, settings)
                 + space
                 + exposure
                 + plan_inherited_backups(context, volume.name, [here])
             )
             with context.job.protected():
-                await volume.create(settings, keys, is_hidden=request.wwid is not None)
+                await volume.create(
+                    settings, store, is_hidden=request.wwid is not None, is_read_only=request.write_protected
+                )
         with context.job.protected():
             await _import_wwid(context, volume.name, request.wwid)
             await volume.set_pending(None)
@@ -470,13 +449,13 @@ async def plan_addition(
     sites: Sequence[InspectedSite],
     name: str,
     settings: VolumeSettings,
-    command: tuple[VolumeAddRequest, VolumeConfig] | None = None,
+    request: VolumeAddRequest | None = None,
 ) -> Addition | None:
     """Plan to replicate the volume ``name``, or return None if its pair exists. Raises UserError.
 
-    ``command`` is the request of ``volume add`` and its parsed form, and None for ``volume set``.
+    ``request`` is that of ``volume add``, and None for ``volume set``.
     """
-    request, own_store = None if command is None else command[0], None
+    own_store = None
     context, replicas, known = change.context, list_replicas(sites), change.catalog.volumes.get(name)
     paired_count = sum(volume.is_paired for _, volume in replicas)
     if known is not None and known.removal is not None and paired_count < 2:  # too late to cancel the removal
@@ -490,16 +469,15 @@ async def plan_addition(
     settings = replace(
         settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical
     )
-    files = (None, None) if request is None else (request.file, request.peer_file)
     plan, stores, with_data = Plan(), dict[str, _NewStore](), list[InspectedSite]()
     replaced, dead_hosts = _find_replaced(replicas), list_dead_hosts(sites, name, replicas)
     plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
-    for site, file in zip(sites, files, strict=True):
+    for site in sites:
         if (volume := site.facts.volume) is None:
-            if command is not None and site is sites[0] and (file or command[1].remote_url):
-                store, own_store = await _choose_own_store(context, *command, settings)
+            if request is not None and site is sites[0] and (request.file or request.nbd or request.rbd):
+                store, own_store = await _choose_own_store(context, request, settings)
             else:
-                store = await site.site.run(choose_store, _StoreRequest(name, settings, file))
+                store = await site.site.run(choose_store, _StoreRequest(name, settings))
             stores[site.facts.serial] = store
             plan += _plan_store(site, store, settings)
             with_data += [site] if store.has_data else []
@@ -522,9 +500,8 @@ async def plan_addition(
         is_empty=not (replicas or with_data),
         should_overwrite=replaced is not None,
     )
-    (here, peer), peer_file = (site.facts.serial for site in sites), files[1]
-    adopted_at = (*(site.facts.serial for site, _ in replicas), *([here] if own_store else []))
-    entry = VolumeEntry(settings, creation, adopted_at, {peer: peer_file} if peer_file else {})
+    adopted_at = (*(site.facts.serial for site, _ in replicas), *([sites[0].facts.serial] if own_store else []))
+    entry = VolumeEntry(settings, creation, adopted_at)
     plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
     if known is None:
         plan += plan_inherited_hosts(change, name, sites, source)
@@ -566,8 +543,8 @@ def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> Ins
 def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings: VolumeSettings) -> Plan:
     """Plan to make an existing volume a replica. Raises UserError."""
     where, source = f"volume {name} at {site.facts.name}", site.facts.source
-    if volume.has_pair and not volume.has_managed_pair:
-        raise UserError(f"{where} has a pair in {source}", fix=f"run pairvol cci paircreate {name}")
+    adoption = f"delete its section there, run pairvol config reload, and add it with --file {volume.location}"
+    check_is_managed(site, volume, name, f"run pairvol cci paircreate {name}" if volume.has_pair else adoption)
     if volume.is_offline:
         raise UserError(f"{where} is offline", fix="see pairvol health")
     if volume.pairing_obstacle:
@@ -587,7 +564,7 @@ def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings
     if volume.settings.lun == settings.lun:
         return Plan()
     move = f"{where} from LUN {volume.settings.lun} to LUN {settings.lun}"
-    if volume.is_named_by_lun or not volume.is_managed:
+    if volume.is_named_by_lun:
         raise UserError(f"both sites need the same LUN, and {source} names it", fix=f"edit it to move {move}")
     losses = (Loss(LossKind.HOST_DISK, f"{host} loses {where} until it rescans") for host in volume.used_by)
     return Plan((f"move {move}",), tuple(losses))

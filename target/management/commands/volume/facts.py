@@ -18,7 +18,7 @@ from target.array.portals import list_portals
 from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
-from target.management.reconcile.site_volume import VolumeDropIn
+from target.management.reconcile.site_volume import SiteVolume
 from target.replication.resync.data_scan import has_data
 
 
@@ -37,8 +37,7 @@ class VolumeFacts(Message, frozen=True):
     is_current: bool
     """False if the replica lacks writes, or may lack them."""
     is_managed: bool
-    """True if a drop-in defines the volume, and False if the configuration file or an option does."""
-    has_managed_pair: bool
+    """True if commands have added the volume, and False if the configuration file or an option defines it."""
     reserved_by: tuple[str, ...]
     used_by: tuple[str, ...]
     is_named_by_lun: bool
@@ -88,12 +87,12 @@ class InspectedSite:
     facts: SiteFacts
 
 
-def open_volume(context: Context, name: str) -> VolumeDropIn:
+def open_volume(context: Context, name: str) -> SiteVolume:
     """Return the volume ``name`` of this site, which need not exist. Raises UserError for an invalid name."""
-    return VolumeDropIn(context.array, context.reloader, check_name(name, "volume name"))
+    return SiteVolume(context.array, context.reloader, check_name(name, "volume name"))
 
 
-def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
+def describe_volume(context: Context, volume: SiteVolume) -> VolumeFacts:
     """Collect the state of a configured volume, without any I/O to it."""
     array, config, own = context.array, context.reloader.config, volume.require()
     unit, pair, control = array.units[own.lun], config.find_pair(own), volume.control
@@ -111,8 +110,7 @@ def describe_volume(context: Context, volume: VolumeDropIn) -> VolumeFacts:
         pair_state="" if control is None else control.status().state_name,
         role=PairRole.SMPL if control is None else control.replica.role,
         is_current=control is None or control.replica.current.data is DataState.UP_TO_DATE,
-        is_managed=volume.is_managed,
-        has_managed_pair=volume.has_managed_pair,
+        is_managed=own.is_managed,
         reserved_by=tuple(volume.list_reserving_hosts()),
         used_by=tuple(volume.list_users()),
         is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
@@ -198,6 +196,12 @@ def list_dead_hosts(
             fix="stop the cluster that uses it, or log that host out",
         )
     return tuple(hosts)
+
+
+def check_is_managed(site: InspectedSite, volume: VolumeFacts, name: str, fix: str) -> None:
+    """Raise UserError if the volume is hand-written, so that no command may change it. ``fix`` is the edit."""
+    if not volume.is_managed:
+        raise UserError(f"volume {name} at {site.facts.name} is defined in {site.facts.source}", fix=fix)
 
 
 def describe_lost_registration(name: str, host: str) -> Loss:

@@ -22,7 +22,7 @@ from target.management.commands.catalog_change import CatalogChange, Unfinished,
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, Site, Wait, handles, step
 from target.management.execution.space import list_store_needs
-from target.management.reconcile.site_volume import VolumeDropIn
+from target.management.reconcile.site_volume import SiteVolume
 from target.replication.control.control import PairControl
 from target.replication.control.growth import RETRY_SECONDS
 from target.replication.data_path.status_report import build_pair_status
@@ -54,10 +54,7 @@ class SizeFacts(Message, frozen=True):
 
 
 class _SizeRequest(Request, frozen=True):
-    """The local volume ``name`` or else the volume of ``pair``, which may have another name at each site."""
-
-    name: str = ""
-    pair: str = ""
+    name: str
     size_bytes: int = 0
 
 
@@ -66,30 +63,33 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
     """Enlarge a volume to the given size, or else to the size of its backing stores."""
     wanted = None if request.size is None else parse_size(request.size, "size")
     volume, absent_site = _require_volume(context, _SizeRequest(request.name)), None
-    if (pair := context.array.config.find_pair(volume.require())) is None:
+    volume.require().check_is_managed("raise its size there or enlarge its store, and run pairvol config reload")
+    if volume.origin is None:
         async with context.this_site():
             before, size_bytes = await _present_plan(context, [context], _SizeRequest(volume.name), wanted)
             with context.job.protected():
                 await volume.grow(size_bytes)
     else:
         async with changing_catalog(context, needs_peer=False) as change:
-            absent_site, by_pair = change.absent_site, _SizeRequest(pair=pair.name)
+            absent_site = change.absent_site
             if absent_site:
                 _check_serves_alone(context, volume)
-            before, size_bytes = await _present_plan(context, change.sites, by_pair, wanted, absent_site)
-            await _commit_size(change, pair.name, size_bytes)
+            before, size_bytes = await _present_plan(
+                context, change.sites, _SizeRequest(volume.name), wanted, absent_site
+            )
+            await _commit_size(change, volume.name, size_bytes)
             if absent_site and (control := volume.control) is not None:
                 with context.job.protected():
                     await control.growth.grow_alone(size_bytes)
         if not absent_site or context.array.volumes.require(volume.name).unit.volume.size_bytes < size_bytes:
-            await _wait_for_pair(context, volume, pair.name, size_bytes)
+            await _wait_for_pair(context, volume, size_bytes)
     old_bytes, unit = min(each.served_bytes for each in before), context.array.units[volume.require().lun]
     sites, new_bytes = tuple(each.site for each in before), unit.volume.size_bytes
     is_changed, wwid = new_bytes != old_bytes, unit.identity.linux_wwid
     return VolumeGrowResult(volume.name, sites, old_bytes, new_bytes, is_changed, wwid, absent_site)
 
 
-def _check_serves_alone(context: Context, volume: VolumeDropIn) -> None:
+def _check_serves_alone(context: Context, volume: SiteVolume) -> None:
     control = volume.control
     if control is not None and control.replica.role is not PairRole.SMPL and not control.growth.can_grow_alone:
         raise UserError(
@@ -106,22 +106,23 @@ async def _present_plan(
     facts = [await site.run(measure, request) for site in sites]
     size_bytes, plan = _choose_size(facts, wanted), Plan()
     for site in sites:
-        plan += await site.run(plan_growth, _SizeRequest(request.name, request.pair, size_bytes))
+        plan += await site.run(plan_growth, _SizeRequest(request.name, size_bytes))
     if absent_site and size_bytes > facts[0].served_bytes:
         plan += Plan((f"grow volume {facts[0].name} at {absent_site} when it connects, before its resync",))
     await context.present(plan)
     return facts, size_bytes
 
 
-async def _commit_size(change: CatalogChange, pair: str, size_bytes: int) -> None:
+async def _commit_size(change: CatalogChange, name: str, size_bytes: int) -> None:
     """Raise the size in the catalog. If a site fails to grow, stop its retries; a store that has grown stays larger."""
-    before = change.catalog.find_size(pair)
+    if (entry := change.catalog.volumes.get(name)) is None or entry.removal is not None:
+        raise UserError(f"an earlier command for volume {name} has not completed", fix="see pairvol health")
     try:
-        await change.commit(lambda catalog: catalog.with_size(pair, size_bytes), name_volume(pair))
+        await change.commit(lambda catalog: catalog.with_size(name, size_bytes), name_volume(name))
     except Unfinished:
         raise
     except UserError:
-        await change.commit(lambda catalog: catalog.with_size(pair, before))
+        await change.commit(lambda catalog: catalog.with_size(name, entry.settings.size_bytes))
         raise
 
 
@@ -144,9 +145,11 @@ def _choose_size(facts: list[SizeFacts], wanted: int | None) -> int:
     return size_bytes
 
 
-async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size_bytes: int) -> None:
+async def _wait_for_pair(context: Context, volume: SiteVolume, size_bytes: int) -> None:
     """Wait until both sites serve ``size_bytes``. Raises UserError if the pair cannot grow at present."""
-    name, request, clock = volume.name, _SizeRequest(pair=pair), asyncio.get_running_loop().time
+    name = volume.name
+    request = _SizeRequest(name)
+    clock = asyncio.get_running_loop().time
     wait = Wait(context)
     retried_at = clock() + 2 * RETRY_SECONDS  # an earlier problem may have been fixed before this command
     pending = f"volume {name} has grown, but hosts do not see that yet"
@@ -162,19 +165,16 @@ async def _wait_for_pair(context: Context, volume: VolumeDropIn, pair: str, size
             raise UserError(f"{pending}: {problem}", fix="remove the cause, and repeat the command")
         is_progressing = local.is_progressing and peer.is_progressing
         if not is_progressing and wait.idle_seconds > SUSPENDED_TIMEOUT_SECONDS:
-            raise UserError(f"{pending}: pair {pair} grows after its resync", fix="see pairvol health")
+            raise UserError(f"{pending}: it grows after its resync", fix="see pairvol health")
         done = max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
         copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
-        waiting = f"waiting for the resync of pair {pair}, which is {control.replica.state.label}"
+        waiting = f"waiting for the resync of the pair, which is {control.replica.state.label}"
         await wait.pause(f"{name}: {copying if control.growth.is_possible else waiting}", has_advanced=is_progressing)
 
 
-def _require_volume(context: Context, request: _SizeRequest) -> VolumeDropIn:
+def _require_volume(context: Context, request: _SizeRequest) -> SiteVolume:
     """Return the volume of ``request``. Raises UserError unless hosts can use it."""
-    pair = next((each for each in context.reloader.config.pairs if each.name == request.pair), None)
-    if request.pair and pair is None:
-        raise UserError(f"pair {request.pair} is not configured at {context.site}", fix="see pairvol health")
-    volume = open_volume(context, request.name if pair is None else pair.volume)
+    volume = open_volume(context, request.name)
     volume.require().check_not_in_vault()
     context.array.volumes.require(volume.name)
     return volume

@@ -23,7 +23,7 @@ from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import sidecar_path
 
-_EXCLUDED_KEYS = {"memory", "nbd", "rbd", "encrypted", "write_protected"}
+_EXCLUDED_KEYS = ("nbd", "rbd", "write_protected")
 
 
 @handles(VOLUME_ADD)
@@ -32,7 +32,7 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     if request.image is None:
         return await add.add_volume(context, request)
     await _check_options(context, request, source := Path(request.image))
-    wanted = await add.attach_profile(context, request, add.parse_volume(context, request))
+    wanted = add.parse_volume(context, request)
     settings = add.parse_settings(context, request, wanted)
     image = await access_store(source, partial(DiskImage.examine, source))
     if image.has_references:  # qemu-img opens them even to measure the image
@@ -40,7 +40,7 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
         await context.present(Plan((f"import {source}",), (Loss(LossKind.DATA, text),)))
     image_bytes, data_bytes = await report_while(context, image.measure(), lambda: f"measuring {source}")
     settings = replace(settings, size_bytes=_choose_size(settings, source, image_bytes))
-    path = await open_volume(context, request.name).choose_file(settings, request.file, is_trusted=True)
+    path = await open_volume(context, request.name).choose_file(settings, request.file)
     if await access_store(source, lambda: source.resolve() == _name_partial(path).resolve()):
         raise UserError(f"--from {source}: the import needs that name for its copy", fix="rename the image")
     request = replace(request, image=None, size=str(settings.size_bytes), file=str(path))
@@ -55,7 +55,7 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
 async def _check_options(context: Context, request: VolumeAddRequest, source: Path) -> None:
     if not (context.is_local and source.is_absolute()):
         raise UserError("--from works only on the array's machine", fix="run the command there")
-    if excluded := _EXCLUDED_KEYS & request.options.keys():
+    if excluded := [key for key in _EXCLUDED_KEYS if getattr(request, key)]:
         raise UserError(f"--from cannot be combined with --{min(excluded).replace('_', '-')}", fix="omit one of them")
     if open_volume(context, request.name).config is not None:
         raise _explain_existing(request.name, context.site)
@@ -84,10 +84,10 @@ async def _plan(context: Context, request: VolumeAddRequest, settings: VolumeSet
     action = f"add volume {name}: {format_bytes(settings.size_bytes)}, {settings.mode}"
     sites = await inspect_sites([context] if settings.mode is Mode.LOCAL else [context, context.peer], name)
     plan = Plan((action,), Plan.from_json(dry_run).losses)
-    for site, file in zip(sites, (request.file, request.peer_file), strict=False):
+    for site, file in zip(sites, (request.file, None), strict=False):
         if site.facts.volume is not None:
             raise _explain_existing(name, site.facts.name)
-        plan += await add.plan_new_file(site, name, settings, file, data_bytes)
+        plan += await add.plan_new_store(site, name, settings, file, data_bytes)
     add.check_group_site(add.find_group_site(context, sites, name, settings.group), sites[0], name, settings)
     return plan
 

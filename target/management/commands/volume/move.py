@@ -1,7 +1,8 @@
 """The command ``volume move``, which gives one site's replica a new backing store and resyncs it. [IO]
 
 The replica is durably marked as rolled back before its store changes, so it serves no host and is no resync source
-after a crash at any point. The drop-in is written next, and the resync starts last. A stored intent covers all three.
+after a crash at any point. The site record is written next, and the resync starts last. A stored intent covers all
+three.
 """
 
 import asyncio
@@ -24,8 +25,7 @@ from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
-from target.configuration.schema import Document
-from target.configuration.volume_files import base_directory
+from target.configuration.site_record import Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.snapshots import list_abort_losses
 from target.management.commands.volume.accept import (
@@ -35,7 +35,7 @@ from target.management.commands.volume.accept import (
     list_snapshot_losses,
     renew_wwid,
 )
-from target.management.commands.volume.facts import VolumeRequest, measure_data
+from target.management.commands.volume.facts import VolumeRequest, measure_data, open_volume
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import probe_file_data
@@ -61,6 +61,7 @@ MAX_GENERATED_NAMES = 1000
 
 log = logging.getLogger("pairvol.management")
 
+_HAND_WRITTEN_FIX = "give it a new file or device there, restart the array, and repeat this command without --file"
 CATCH_UP_SECONDS = 5.0
 SETTLE_SECONDS = 10.0
 """The time to wait for the start of the copy to show at this site, and for the arbiter after the copy."""
@@ -126,7 +127,7 @@ async def replace_store(context: Context, request: _Order) -> ReplaceResult:
     if move.is_done:
         assert control is not None and volume.file is not None
         if find_path(config, _find_replica(config, volume.name)[0]) != path:
-            await context.apply(_make_drop_in(context, volume.name, volume.file))
+            await open_volume(context, volume.name).set_store(Store(file=volume.file))
         if control.replica.is_rolled_back:
             await context.array.restores.abandon(volume.name)
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
@@ -230,7 +231,13 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
     old, path = find_path(config, volume), None if order.file is None else Path(order.file)
     size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
     is_intact = control is not None and await _is_store_intact(array.volumes[volume.name].store)
+    if not volume.is_managed:  # only its operator may give it another path
+        if old is None or path not in (None, old):
+            volume.check_is_managed(_HAND_WRITTEN_FIX)
+        path = old
     is_done = control is not None and is_intact and await _is_replaced(control.replica, old, path)
+    if control is not None and not is_done and (is_intact or is_stalled(array.volumes[volume.name].store)):
+        volume.check_is_managed(_HAND_WRITTEN_FIX)
     if is_done and control is not None and old is not None and not control.replica.is_rolled_back:
         return _Move(volume, pair, old, size_bytes, Plan(), is_done=True)
     losses = await _list_lost_writes(context, name, must_settle=not is_done)
@@ -239,7 +246,9 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
         assert control is not None and old is not None
         path, has_own_data = old, await has_data(control.replica.volume)
     else:
-        path = path or await _choose_new_file(base_directory(config).absolute(), volume, old, size_bytes)
+        path = path or await _choose_new_file(
+            open_volume(context, volume.name).default_directory, volume, old, size_bytes
+        )
         has_own_data = await _is_in_use(path, volume, size_bytes)
         volume_id = await access_store(path, partial(read_volume_id, path)) or ""
         await array.storage.served_files.check_not_copy(path, volume_id, volume.name, config.volumes)
@@ -307,12 +316,11 @@ async def _is_replaced(replica: Replica, current: Path | None, wanted: Path | No
     return wanted is not None or (is_generated and replica.state in (PairState.COPY, PairState.PAIR))
 
 
-async def _choose_new_file(state_dir: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> Path:
-    """Return an unused path: beside the old file if that is missing, or else in the state directory. Raises UserError.
+async def _choose_new_file(directory: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> Path:
+    """Return an unused path: beside the old file if that is missing, or else in ``directory``. Raises UserError.
 
     An empty file that an interrupted command has left behind is used again.
     """
-    directory = state_dir
     with suppress(OSError, StoreUnresponsive):
         if old is not None and await access_store(old, partial(_is_missing_file, old)):
             directory = old.parent
@@ -387,25 +395,13 @@ async def _swap_store(array: Array, control: PairControl, volume: VolumeConfig, 
     control.group.send_status()
 
 
-def _make_drop_in(context: Context, name: str, file: str) -> dict[str, Document | None]:
-    """Return the volume's drop-in with ``file`` as its backing store. A hand-written volume gets an overlay."""
-    document = context.drop_ins.read(f"volume-{name}") or {}
-    entry = (document.get("volumes") or [{"name": name, "overlay": True}])[0]
-    kept = {key: value for key, value in entry.items() if key not in ("nbd", "rbd", "ceph_conf", "ceph_user")}
-    return {f"volume-{name}": document | {"volumes": [kept | {"file": file}]}}
-
-
 async def _switch(context: Context, move: _Move) -> None:
     """Move the replica to its new store, persist that, and start the resync. Hosts at this site retry meanwhile."""
     volume, pair, path, force = move.volume, move.pair, move.path, move.discards_writes
     array, control = context.array, _find_control(context, pair.name)
-    base = base_directory(array.config).absolute()
-    file = str(path.relative_to(base) if path.is_relative_to(base) else path)
 
     async def before_reload(config: ArrayConfig) -> None:
         new = next(each for each in config.volumes if each.name == volume.name)
-        if new.file != file:
-            raise UserError(f"volume {volume.name} is defined by a command-line option", fix="define it in [[volumes]]")
         if _find_control(context, pair.name) is not control:
             raise UserError(f"a reload has changed pair {pair.name}", fix="repeat the command")
         if control is None:
@@ -416,8 +412,11 @@ async def _switch(context: Context, move: _Move) -> None:
             await _swap_store(array, control, new, force=force)
 
     async with _hosts_held(array, volume):
-        await context.reloader.apply(_make_drop_in(context, volume.name, file), before_reload)
-        log.warning("volume %s: backing store %s -> %s", volume.name, volume.remote_url or volume.file, file)
+        if volume.is_managed:
+            await open_volume(context, volume.name).set_store(Store(file=str(path)), before_reload)
+        else:
+            await context.reloader.reapply(before_reload)
+        log.warning("volume %s: backing store %s -> %s", volume.name, volume.remote_url or volume.file, path)
         if (successor := _find_control(context, pair.name)) is None:
             raise UserError(
                 f"volume {volume.name} has its new file, but stays offline",

@@ -11,11 +11,9 @@ from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_n
 from storage_model.health.facts import name_volume
 from storage_model.management.catalog import (
     Catalog,
-    Creation,
     Mode,
     Reconfiguration,
     Removal,
-    VolumeEntry,
     VolumeSettings,
 )
 from storage_model.management.command import Request
@@ -39,6 +37,7 @@ from target.management.commands.volume.facts import (
     InspectedSite,
     VolumeFacts,
     VolumeRequest,
+    check_is_managed,
     describe_lost_registration,
     inspect_sites,
     list_dead_hosts,
@@ -48,7 +47,7 @@ from target.management.commands.volume.facts import (
 from target.management.execution.context import Context, handles, intent, step
 from target.management.execution.space import measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
-from target.management.reconcile.site_volume import VolumeDropIn
+from target.management.reconcile.site_volume import SiteVolume
 from target.replication.resync.data_scan import has_data
 from target.volumes.store_access import StoreUnresponsive
 
@@ -82,7 +81,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         await _check_disks(replicas, name)
         plan, dead_hosts = Plan(), list_dead_hosts(sites, name, replicas)
         for site, each in replicas:
-            _check_managed(site, each, name, should_erase=request.erase)
+            _check_managed(site, each, name)
             plan += await _plan_removal(site, each, name, should_erase=request.erase)
         plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
         is_replicated = not is_local and bool(replicas or entry)
@@ -93,19 +92,10 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         if is_local:
             await _remove_local(context, volume, _LocalRemoval(name, request.erase, emptied), dead_hosts)
         elif is_replicated:
-            kept_at = tuple(site.facts.serial for site, each in replicas if not each.is_managed)
-            await _unpair(change, name, replicas, Removal(kept_at, request.erase, dead_hosts, ended_schedules=emptied))
+            await _unpair(change, name, replicas, Removal((), request.erase, dead_hosts, ended_schedules=emptied))
         if emptied:
             context.note(f"the schedules of {', '.join(emptied)} have ended")
-    stores = (
-        RemovedStore(
-            site.facts.name,
-            each.location,
-            request.erase or each.location == "memory",
-            None if each.is_managed else site.facts.source,
-        )
-        for site, each in replicas
-    )
+    stores = (RemovedStore(site.facts.name, each.location, request.erase) for site, each in replicas)
     return VolumeRemoveResult(name, tuple(stores), change.absent_site if is_replicated else None)
 
 
@@ -114,8 +104,7 @@ def _list_emptied_names(
 ) -> tuple[str, ...]:
     """Return the scheduled names, of the volume and its group, that select no volume after its removal."""
     config, catalog = change.context.reloader.config, change.catalog
-    names = {each for _, volume in replicas if volume.is_managed for each in (name, volume.settings.group)}
-    names -= {name for _, volume in replicas if not volume.is_managed}  # it stays as a local volume
+    names = {each for _, volume in replicas for each in (name, volume.settings.group)}
     names -= {each.name for each in config.volumes if each.name != name}
     names -= {each for pair in config.pairs if pair.volume != name for each in (pair.name, pair.group)}
     schedules = (*catalog.schedules.items(), *catalog.backups.items())
@@ -134,16 +123,11 @@ def _plan_schedule_ends(catalog: Catalog, names: Sequence[str]) -> Plan:
     return Plan(actions, tuple(Loss(LossKind.REDUNDANCY, text) for text in texts))
 
 
-def _check_managed(site: InspectedSite, volume: VolumeFacts, name: str, *, should_erase: bool = False) -> None:
-    """Raise UserError unless a command may remove the volume, or at least the pair that a command has given it."""
-    where, source = f"volume {name} at {site.facts.name}", site.facts.source
-    if not (volume.has_managed_pair if volume.has_pair else volume.is_managed) or (
-        should_erase and not volume.is_managed
-    ):
-        first = "delete its pair with pairvol cci pairsplit -S, " if volume.is_paired else ""
-        raise UserError(
-            f"{where} is defined in {source}", fix=f"{first}delete its sections there, and run pairvol config reload"
-        )
+def _check_managed(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
+    """Raise UserError unless a command may remove the volume or its pair."""
+    where = f"volume {name} at {site.facts.name}"
+    first = "delete its pair with pairvol cci pairsplit -S, " if volume.is_paired else ""
+    check_is_managed(site, volume, name, f"{first}change its sections there, and run pairvol config reload")
     if volume.is_offline and volume.has_pair:
         raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairvol health")
 
@@ -174,13 +158,11 @@ async def _plan_removal(site: InspectedSite, volume: VolumeFacts, name: str, *, 
     """Plan to remove the volume from one site. Raises UserError."""
     where = f"volume {name} at {site.facts.name}"
     losses = tuple(Loss(LossKind.HOST_DISK, f"{host} loses {where}, which it is using") for host in volume.used_by)
-    if not volume.is_managed:
-        return Plan((f"make {where} a local volume",), losses)
     if volume.is_named_by_lun:
         problem = f"{where}: an access rule in {site.facts.source} lists LUN {volume.settings.lun}"
         raise UserError(problem, fix="delete it from the rule first")
     losses += await site.site.run(check_removal, _RemovalRequest(name, should_erase))
-    action = "erase" if should_erase else "free its" if volume.location == "memory" else "keep"
+    action = "erase" if should_erase else "keep"
     return Plan((f"remove {where}, and {action} {volume.location}",), losses)
 
 
@@ -194,8 +176,6 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
     losses = list(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
     if request.erase and await has_data(context.array.volumes[volume.name].store):
         losses.append(Loss(LossKind.DATA, f"the data of volume {volume.name} at {context.site} is erased"))
-    if volume.require().memory and context.array.volumes.get_used_bytes(volume.name):
-        losses.append(Loss(LossKind.DATA, f"volume {volume.name} loses its data, which is only in memory"))
     if _find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
         text = f"volume {volume.name} loses any writes that {context.site} has acknowledged alone"
         losses.append(Loss(LossKind.DATA, text))
@@ -209,7 +189,7 @@ def _find_imposed_removal(context: Context, name: str) -> Removal | None:
     return removal if removal is not None and removal.is_imposed_on(context.array.config.serial) else None
 
 
-async def _check_erasable(context: Context, volume: VolumeDropIn) -> None:
+async def _check_erasable(context: Context, volume: SiteVolume) -> None:
     """Raise UserError unless the volume has a file that responds, and is known to be its own."""
     if volume.name not in context.array.volumes:  # its file may be unmounted, or have been swapped with another
         raise UserError(f"volume {volume.name} is offline, so {volume.path} may not be its file", fix="omit --erase")
@@ -231,7 +211,7 @@ def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
 
 
 async def _remove_local(
-    context: Context, volume: VolumeDropIn, removal: _LocalRemoval, dead_hosts: Sequence[str]
+    context: Context, volume: SiteVolume, removal: _LocalRemoval, dead_hosts: Sequence[str]
 ) -> None:
     before = volume.require().pending
     with context.job.protected():
@@ -254,7 +234,7 @@ async def resume_removal(context: Context, request: _LocalRemoval) -> None:
             await _remove_hidden(context, volume, request)
 
 
-async def _remove_hidden(context: Context, volume: VolumeDropIn, removal: _LocalRemoval) -> None:
+async def _remove_hidden(context: Context, volume: SiteVolume, removal: _LocalRemoval) -> None:
     def forget(catalog: Catalog) -> Catalog:
         catalog = catalog.without_local_volume(context.array.config.serial, volume.name)
         return catalog.without_schedules(removal.ended_schedules)
@@ -270,9 +250,8 @@ async def _unpair(
 ) -> None:
     """Commit ``removal``, and wait for it. If a site refuses it while the pair exists, serve the volume as before."""
     context = change.context
-    # A replacement site has drop-ins for the pairs that were hand-written at its predecessor, and no entry.
-    sites = tuple(site.facts.serial for site, _ in replicas)
-    before = change.catalog.volumes.get(name) or VolumeEntry(replicas[0][1].settings, Creation(""), sites)
+    if (before := change.catalog.volumes.get(name)) is None:
+        raise UserError(f"an earlier command has already removed the pair of {name}", fix="see pairvol health")
 
     def is_same_pair() -> bool:
         entry = change.catalog.volumes.get(name)
@@ -412,7 +391,7 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
         _check_managed(site, volume, name)
         plan += await _plan_removal(site, volume, name)
     await change.context.present(plan + _plan_absent_peer(change, name))
-    kept_at = tuple(site.facts.serial for site, volume in replicas if site is here or not volume.is_managed)
+    kept_at = (here.facts.serial,)
     await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, source=here.facts.serial))
 
 

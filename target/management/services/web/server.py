@@ -12,7 +12,7 @@ import aiohttp
 from aiohttp import web
 
 from storage_model.errors import UserError, fix_for_listening
-from storage_model.options.address import Address, split_address
+from storage_model.options.address import Address, is_loopback, split_address
 from storage_model.options.secret import Secret, has_token
 from storage_model.process.tcp import listen_http
 from target.array.array import Array
@@ -65,12 +65,14 @@ class WebServer:
         self._client: aiohttp.ClientSession | None = None
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
+        self._needs_token = True
         self._load = load_history.LoadHistory(time.monotonic())
         self._tasks = BackgroundTasks("web UI")
 
     async def start(self, address: Address) -> str:
         """Start listening and return the URL of the web UI. Raises UserError."""
         self._list_statistics()  # turns them on
+        self._needs_token = not is_loopback(address.host)
         app = web.Application(middlewares=[self._authenticate])
         app.add_routes(
             [
@@ -138,7 +140,7 @@ class WebServer:
         if config is not None and not config.accepts_host(name):
             fix = "use the IP address, or add the name to http.hosts (or --http-host) and run pairvol config reload"
             return web.Response(status=421, text=f"{name[:255]!a} is not a known name of this web UI: {fix}\n")
-        if self._token is not None:
+        if self._token is not None or self._needs_token:  # a reload changes the address before the password
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})
         return None
 

@@ -10,14 +10,17 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from storage_model.errors import UserError
 from storage_model.options.token import JoinToken
 from target.cli.commands.serve import load_configuration
 from target.cli.main import main
 from target.configuration.config import ArrayConfig
+from target.configuration.derivation import NOBODY
 from target.configuration.portals import all_portal_groups
 from target.harness.processes import ROOT, free_port
 from target.management.setup import witness_access
-from target.management.setup.site_directory import SiteDirectory
+from target.management.setup.site_directory import Joins, SiteDirectory
+from target.management.setup.vault_settings import load_settings
 from tests.support.link_certificates import Authority
 
 Run = Callable[[str], dict]
@@ -69,14 +72,14 @@ def load(state_dir: str) -> ArrayConfig:
     return load_configuration(["--state-dir", state_dir])[0]
 
 
-def test_sites_get_distinct_identities_and_admit_only_the_administrator(run: Run, init: str) -> None:
+def test_sites_get_distinct_identities_and_admit_no_host(run: Run, init: str) -> None:
     joined = run(f"join Paris_2 --address 127.0.0.2 --state-dir b --http 0.0.0.0:8080 {run(init)['token']}")
     assert joined["status"] == "pending" and Path(joined["http_password_file"]).read_text()
     berlin, paris = load("a"), load("b")
     assert berlin.serial < paris.serial and paris.iqn == f"iqn.2026-11.org.pairvol:paris-2-{paris.serial}"
     tags = [[group.tag for group in all_portal_groups(each.portals, each.portal_groups)] for each in (berlin, paris)]
     assert tags == [[1], [2]]
-    assert all(rule.admin and rule.chap for (rule,) in (berlin.access, paris.access))
+    assert all(rule.initiator == NOBODY for (rule,) in (berlin.access, paris.access))
 
 
 @pytest.mark.usefixtures("without_etcd")
@@ -90,9 +93,9 @@ def test_repeated_init_keeps_identity_and_settings_and_can_correct_the_address(
     before = snapshot(tmp_path)
     second = run("init berlin --address 127.0.0.1 --state-dir a")
     assert [path.name for path, data in snapshot(tmp_path).items() if before[path] != data] == ["setup.json"]
-    assert first["token"] != second["token"] and second["witness"] == ["https://192.0.2.9"]
+    assert first["token"] != second["token"] and second["witness"] == ["https://192.0.2.9:2379"]
     witness = load("a").witness
-    assert witness is not None and Path(str(witness.private_key_file)).parent == tmp_path / "a/secrets"
+    assert witness is not None and witness.key_pair is not None and "PRIVATE KEY" in witness.key_pair.private_key
     third = run("init berlin --address 127.0.0.3 --state-dir a")
     assert (third["serial"], JoinToken.decode(third["token"]).address.host) == (first["serial"], "127.0.0.3")
 
@@ -155,12 +158,12 @@ def test_init_that_crashes_at_any_write_is_completed_by_repeating_it(
         replace_file(*arguments)
 
     monkeypatch.setattr(SiteDirectory, "_replace_file", crash)
-    for writes in range(9):
+    for writes in range(4):
         allowed, line = writes, f"{init} --witness http://192.0.2.9 --state-dir {writes}"
         with pytest.raises(SystemError):
             run(line)
         serial = run(line)["serial"]
-        assert load(str(writes)).serial == serial and SiteDirectory(Path(str(writes))).load_certificate(serial)
+        assert load(str(writes)).serial == serial and load(str(writes)).witness is not None
 
 
 def test_container_starts_an_initialised_site_without_further_options(tmp_path: Path) -> None:
@@ -174,5 +177,45 @@ def test_container_starts_an_initialised_site_without_further_options(tmp_path: 
 
     assert started() == "pairvol serve --portal 0.0.0.0:3260 --state-dir . --volume 1G"
     assert started("init", "berlin") == "pairvol init berlin"
-    SiteDirectory(tmp_path).write({"site": {}})
+    SiteDirectory(tmp_path).save_joins(Joins())
     assert started() == "pairvol serve"
+
+
+@pytest.mark.parametrize("options", ["", "--vault"])
+def test_site_behind_nat_listens_locally_and_announces_its_public_address(
+    run: Run, refused: Refused, options: str
+) -> None:
+    line = f"init oslo --address 203.0.113.7 --state-dir a {options}"
+    assert "behind NAT, add --listen 0.0.0.0" in refused(line)
+    result = run(f"{line} --listen 127.0.0.1:4000")
+    config = load("a")
+    assert config.portals == (("127.0.0.1", 3260),) and config.portal_groups[0].advertise == ("203.0.113.7:3260",)
+    directory = SiteDirectory(Path("a"))
+    if options:
+        settings = load_settings(directory)
+        assert settings is not None and (settings.listen, result["vault"]) == (("127.0.0.1", 4000), "203.0.113.7:3264")
+    else:
+        setup = directory.load_record().setup
+        assert setup is not None and setup.local_link_address == ("127.0.0.1", 4000)
+        assert JoinToken.decode(result["token"]).address == ("203.0.113.7", 3262)
+
+
+def test_file_may_add_to_a_site_but_not_set_what_a_command_has(run: Run, init: str) -> None:
+    def load_with(text: str) -> ArrayConfig:
+        Path("extra.toml").write_text(text)
+        return load_configuration(["--state-dir", "a", "--config", "extra.toml"])[0]
+
+    run(f"{init} --http 127.0.0.1:8080")
+    config = load_with(
+        '[array]\ncopy_rate = "1MiB"\n[http]\nhosts = ["san"]\n[[portal_groups]]\ntag = 1\nalua = "standby"'
+    )
+    assert (config.site, config.copy_rate, config.http.hosts) == ("berlin", 1 << 20, ("san",))
+    for text in ('[array]\nsite = "rome"', '[array]\nportals = ["127.0.0.2:1"]', '[http]\nlisten = "127.0.0.1:1"'):
+        with pytest.raises(UserError, match=r"extra\.toml: .* is already set by a pairvol command; remove it"):
+            load_with(text)
+
+
+def test_directory_of_an_earlier_version_is_refused_and_stays_untouched(refused: Refused, init: str) -> None:
+    Path("a/config.d").mkdir(parents=True)
+    for line in (init, "serve -a a"):
+        assert "written by an earlier version" in refused(line)

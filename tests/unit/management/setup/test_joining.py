@@ -1,35 +1,49 @@
 """The configuration that a joining site accepts from the issuer of its token."""
 
-from unittest.mock import AsyncMock
+from dataclasses import replace
 
 import pytest
 
 from storage_model.errors import UserError
+from storage_model.management.catalog import VolumeSettings
+from storage_model.management.catalog_version import CatalogVersion, Change
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
-from target.management.setup import exchange
-from target.management.setup.site_directory import SetupRecord
+from target.configuration.site_record import DefaultStore, Setup, SiteRecord, Store, VolumeRecord
+from target.management.setup.exchange import JoinReply
 from target.network.key_pair import KeyPair
+
+TOKEN = JoinToken("berlin", Address("192.0.2.1", 3262), bytes(16), "30097", 0, False, bytes(12))
+RECORD = SiteRecord(Setup("paris", "30097", "iqn", (), Address("192.0.2.2", 3262), KeyPair("", "")))
+REPLICA = VolumeRecord(VolumeSettings(0, 512), Store(), origin=Change(1, "a"))
+
+
+def receive(**volumes: VolumeRecord) -> JoinReply:
+    return JoinReply.from_json(JoinReply("", CatalogVersion(), volumes).as_json())
 
 
 @pytest.mark.parametrize(
-    ("drop_ins", "secrets"),
+    "volume",
     [
-        ({"volume-db": {"volumes": [{"name": "db", "file": "/srv/other.img"}]}}, {}),
-        ({"witness": {"witness": {"password_file": "secrets/admin.chap"}}}, {}),
-        ({"link": {"remote_copy": {"peer": "192.0.2.9:3262"}}}, {}),
-        ({"link": {}}, {}),
-        ({"witness-2": {"witness": {}}}, {}),
-        ({"site": {"array": {"site": "rome"}}}, {}),
-        ({"hosts": {"http": {"listen": "192.0.2.2:80"}}}, {}),
-        ({}, {"link.key": ""}),
+        replace(REPLICA, store=Store(file="/srv/other.img")),
+        replace(REPLICA, store=Store(nbd="nbd://a")),
+        replace(REPLICA, origin=None),
     ],
 )
-async def test_issuer_cannot_name_files_or_change_settings_of_the_joining_site(
-    drop_ins: dict, secrets: dict, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    reply = {"drop_ins": drop_ins, "secrets": secrets, "certificate": ""}
-    monkeypatch.setattr(exchange, "send_request", AsyncMock(return_value=reply))
-    token = JoinToken("berlin", Address("192.0.2.1", 3262), bytes(16), "30097", 0, False, bytes(12))
-    with pytest.raises(UserError, match="which only this site may set"):
-        await exchange.redeem(token, "paris", KeyPair("", ""), SetupRecord("192.0.2.2:3262"))
+def test_issuer_cannot_name_a_store_or_add_a_local_volume(volume: VolumeRecord) -> None:
+    with pytest.raises(ValueError, match="only this site may define"):
+        receive(db=volume)
+
+
+def test_name_of_a_volume_cannot_lead_out_of_the_default_store() -> None:
+    with pytest.raises(UserError, match="is not a name"):
+        receive(**{"../db": REPLICA}).apply_to(RECORD, TOKEN, {})
+
+
+def test_replicas_are_in_the_default_store_unless_the_operator_has_chosen_one() -> None:
+    record = replace(RECORD, default_store=DefaultStore("/srv"))
+    joined = receive(db=REPLICA, log=REPLICA).apply_to(record, TOKEN, {"log": "/dev/vg0/log"})
+    assert {name: each.store.file for name, each in joined.volumes.items()} == {
+        "db": "/srv/db.img",
+        "log": "/dev/vg0/log",
+    }

@@ -150,10 +150,9 @@ def test_version_whose_stamps_do_not_match_its_catalog_is_rejected() -> None:
         CatalogVersion.decode(replace(version, catalog=Catalog()).encode())
 
 
-def test_later_volume_inherits_neither_the_hosts_nor_the_size_of_an_earlier_one() -> None:
+def test_volume_that_becomes_local_keeps_its_hosts() -> None:
     entry = VolumeEntry(VolumeSettings(0, 512), Creation("1"))
-    catalog = Catalog(sizes={"db": 1 << 40}, hosts={NAME: Host(frozenset({DB}))}).with_volume("db", entry)
-    assert not catalog.sizes
+    catalog = Catalog(hosts={NAME: Host(frozenset({DB}))}).with_volume("db", entry)
     unreplicated = catalog.with_volume("db", replace(entry, removal=Removal(kept_at=("1",))))
     assert unreplicated.without_volume("db") == Catalog(kept={"db": ("1",)}, hosts=catalog.hosts)
     removed_early = unreplicated.without_local_volume("1", "db").without_volume("db")
@@ -202,12 +201,12 @@ def test_later_growth_at_one_site_does_not_override_a_removal_at_the_other() -> 
 def test_only_concurrent_values_that_the_merge_lacks_are_overridden() -> None:
     common = CatalogVersion().commit(Catalog(hosts={NAME: Host(), "gone": Host()}), "first")
     hosts = {NAME: Host(chap=Account("early", "secret"), near="1"), "gone": Host(frozenset({DB}))}
-    early = common.commit(Catalog(hosts=hosts, sizes={"db": 2048}), "early", 1.0)
-    late = common.commit(Catalog(hosts={NAME: Host(chap=Account("late", "secret"))}, sizes={"db": 1024}), "late", 2.0)
+    early = common.commit(Catalog(hosts=hosts), "early", 1.0)
+    late = common.commit(Catalog(hosts={NAME: Host(chap=Account("late", "secret"))}), "late", 2.0)
     expected = {NAME: "chap = Account(early)", "gone": "volume db"}
     assert early.describe_overridden(late) == late.describe_overridden(early) == expected
     merged = early.merge(late)
-    assert merged.catalog.sizes == {"db": 2048} and merged == late.merge(early) == late.merge(merged)
+    assert merged == late.merge(early) == late.merge(merged)
     assert not common.describe_overridden(late) and not early.describe_overridden(merged)
 
 
@@ -229,3 +228,13 @@ def test_concurrent_changes_of_a_schedule_delete_no_snapshot_that_one_site_keeps
     later = change(base, 3600, later_keep, now=3)
     for merged in earlier.merge(later), later.merge(earlier):
         assert merged.catalog.schedules == {"db": SnapshotSchedule("1", 3600, 200)}
+
+
+def test_concurrent_growths_keep_the_larger_size_and_do_not_override_a_removal() -> None:
+    entry = VolumeEntry(VolumeSettings(0, 512), Creation("1"))
+    common = CatalogVersion().commit(Catalog({"db": entry}), "first")
+    larger = common.commit(common.catalog.with_size("db", 2048), "larger", 1.0)
+    removed = common.commit(common.catalog.with_volume("db", replace(entry, removal=Removal())), "removed", 0.5)
+    smaller = common.commit(common.catalog.with_size("db", 1024), "smaller", 2.0)
+    merged = larger.merge(smaller).merge(removed)
+    assert merged.catalog.volumes == {"db": replace(entry, removal=Removal()).with_size(2048)}
