@@ -5,6 +5,9 @@ from msgspec import field
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
 
+ABSENT = "absent"
+"""The state in the result of ``snapshot delete`` if the snapshot did not exist."""
+
 
 class SnapshotRequest(Request, frozen=True):
     """The snapshot ``snapshot`` of the volume, pair or group ``name``, at ``site`` or else at the command's array."""

@@ -34,7 +34,7 @@ def main(arguments: list[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
         return 128 + signal.SIGPIPE
     except (PairvolError, VolumeError, OSError) as error:
-        code = _report(error, is_json=is_json)
+        code = report_error(error, is_json=is_json)
         if isinstance(error, UsageError):
             return error.exit_status
         return unreachable_status if code is ErrorCode.UNREACHABLE else error_status
@@ -42,7 +42,7 @@ def main(arguments: list[str] | None = None) -> int:
         return INTERRUPTED
 
 
-def _report(error: Exception, *, is_json: bool) -> ErrorCode:
+def report_error(error: Exception, *, is_json: bool) -> ErrorCode:
     """Print ``error`` to standard error and, with --json, also to standard output. Return its code."""
     if isinstance(error, OSError) and error.filename:
         error = UserError(str(error), fix=fix_for_file(error))

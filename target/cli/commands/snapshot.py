@@ -15,6 +15,7 @@ from storage_model.management.exports import (
     UnexportResult,
 )
 from storage_model.management.snapshot import (
+    ABSENT,
     SNAPSHOT_CREATE,
     SNAPSHOT_DELETE,
     SNAPSHOT_LIST,
@@ -115,6 +116,8 @@ def _format_rescan(result: RestoreResult) -> Iterator[str]:
 
 
 def _format_deleted(result: SnapshotResult) -> str:
+    if result.state == ABSENT:
+        return f"{result.name} has no snapshot {result.snapshot}, so nothing was deleted"
     return add_notes(result, f"snapshot {result.snapshot} of {result.name} deleted at {result.site}")
 
 

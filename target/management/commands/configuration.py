@@ -25,6 +25,7 @@ from storage_model.options.address import Address, split_address
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
+from target.configuration.credentials import changed_secrets, load_secrets
 from target.configuration.portals import all_portal_groups
 from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.schema import parse_address
@@ -60,7 +61,11 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
         for host in sorted(set(array.list_initiators(volume.lun)) - {ADMIN_INITIATOR_NAME})
     )
     changes = await asyncio.to_thread(describe_changes, old, new)
-    return Plan((*(f"apply: {change}" for change in changes), "read the secrets and certificates again"), losses)
+    secrets = await asyncio.to_thread(load_secrets, new)
+    actions = [f"apply: {change}" for change in changes]
+    actions += [f"apply the new contents of {key}" for key in changed_secrets(array.secrets.digests, secrets.digests)]
+    actions += [f"try to bring volume {name} online" for name in sorted(array.volumes.offline.volume_names)]
+    return Plan(tuple(actions), losses)
 
 
 @handles(CONFIG_SHOW)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_network
 
-from storage_model.errors import UserError, suggest_name
+from storage_model.errors import ErrorCode, UserError, suggest_name
 from storage_model.formats import Message
 from storage_model.management.catalog import Account, Catalog, Host, VolumeMapping
 from storage_model.management.command import Request
@@ -193,7 +193,7 @@ def _explain_unknown_host(text: str, known: Collection[str]) -> UserError:
     for host in known:
         if name_shim(host) == text:
             return UserError(f"{text} is the shim of {host}, and has no settings of its own", fix="give that host")
-    return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], known)}")
+    return UserError(f"there is no host {text[:223]}{suggest_name(text[:223], known)}", code=ErrorCode.NOT_FOUND)
 
 
 def _check_existing_name(context: Context, text: str) -> str:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from typing import TypeVar
 
 from msgspec.structs import asdict
 
@@ -53,6 +54,8 @@ from target.management.execution.context import Context, handles, step
 
 MAX_SCHEDULES = 1024
 
+_ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
+
 
 @handles(SNAPSHOT_SCHEDULE)
 async def schedule_snapshots(context: Context, request: ScheduleRequest) -> ScheduleResult:
@@ -62,15 +65,27 @@ async def schedule_snapshots(context: Context, request: ScheduleRequest) -> Sche
         if request.off:
             if request.every is not None or request.keep is not None:
                 raise UserError("--off takes neither --every nor --keep", fix="omit them")
-            if name not in change.catalog.schedules:
-                raise UserError(f"{name} has no snapshot schedule", fix="pairvol snapshot schedule lists them")
-            await context.present(Plan((f"end the snapshot schedule of {name}, and keep its snapshots",)))
+            await context.present(_plan_schedule_end(context, name, change.catalog.schedules))
         else:
-            schedule = _parse_schedule(context, request, change.catalog.schedules.get(name))
+            old = change.catalog.schedules.get(name)
+            schedule = _keep_site(context, name, _parse_schedule(context, request, old), old)
             _check_can_schedule(context, name, change.catalog.schedules)
-            await context.present(await _plan_schedule(context, name, schedule, change.catalog.schedules.get(name)))
+            await context.present(await _plan_schedule(context, name, schedule, old))
         await change.commit(lambda catalog: catalog.with_schedule(name, schedule))
     return _describe(change, ScheduleKind.SNAPSHOT, name)
+
+
+def _keep_site(context: Context, name: str, new: _ScheduleT, old: _ScheduleT | None) -> _ScheduleT:
+    """Return ``old`` if ``new`` only repeats it at the other site. The site matters only for a local volume."""
+    is_replicated = any(each.pair is not None for each in index_members(context.array).get(name, ()))
+    return old if old is not None and is_replicated and replace(new, site=old.site) == old else new
+
+
+def _plan_schedule_end(context: Context, name: str, schedules: Mapping[str, Schedule]) -> Plan:
+    if name in schedules:
+        return Plan((f"end the snapshot schedule of {name}, and keep its snapshots",))
+    _check_can_schedule(context, name, schedules)  # the name exists, and no other schedule includes it
+    return Plan()
 
 
 def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSchedule | None) -> SnapshotSchedule:
@@ -84,6 +99,8 @@ def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSch
 
 
 async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old: SnapshotSchedule | None) -> Plan:
+    if new == old:
+        return Plan()
     listed = await list_snapshots.function(context, SnapshotListRequest(name))
     count = sum((each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value) for each in listed.snapshots)
     loss = Loss(LossKind.SNAPSHOTS, f"all but the newest {new.keep} scheduled snapshots of {name} are deleted")
@@ -140,7 +157,9 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
     async with changing_catalog(context, needs_peer=False) as change:
         _check_can_schedule(context, name, change.catalog.backups)
         action = f"back up {volumes} to {backup.vault} every {format_interval(backup.every_seconds)}"
-        await context.present(Plan((action,), tuple(losses)))
+        old = change.catalog.backups.get(name)
+        backup = _keep_site(context, name, backup, old)
+        await context.present(Plan() if backup == old else Plan((action,), tuple(losses)))
         await change.commit(lambda catalog: catalog.with_backup(name, backup))
     return _describe(change, ScheduleKind.BACKUP, name)
 
@@ -180,11 +199,20 @@ async def remove_backup(context: Context, request: BackupRequest) -> ScheduleRes
             await service.vault.retire(name)
         elif recovered:
             await context.present(Plan((f"stop warning that {name} has no backup",)))
+        elif _lacks_backup(context, name):
+            await context.present(Plan())
         else:
             raise explain_no_backup(context, name, "backup", "see pairvol backup list")
         for volume in recovered:
             await open_volume(context, volume).clear_needs_backup()
     return _describe(change, ScheduleKind.BACKUP, name)
+
+
+def _lacks_backup(context: Context, name: str) -> bool:
+    """Return True if ``name`` is a volume or group of a source, and no backup includes any of its volumes."""
+    members = index_members(context.array)
+    backed_up = [each for other in context.catalog.version.catalog.backups for each in members.get(other, ())]
+    return name in members and not any(each in backed_up or each.config.backup for each in members[name])
 
 
 @handles(BACKUP_RUN)
@@ -308,8 +336,10 @@ async def change_vault(context: Context, request: VaultRequest) -> VaultResult:
     async with context.this_site():
         settings = service.settings
         if request.keep is not None:
-            retention, settings = parse_retention(request.keep, "--keep"), replace(settings, keep=request.keep)
-            plan += Plan((f"keep recovery points for {request.keep}",))
+            retention = parse_retention(request.keep, "--keep")
+            if request.keep != settings.keep:
+                plan += Plan((f"keep recovery points for {request.keep}",))
+            settings = replace(settings, keep=request.keep)
             for name, points in service.vault.list_points().items():
                 if expired := select_expired(points, retention):
                     text = f"{name} loses {len(expired)} of its {len(points)} recovery points"

@@ -7,11 +7,12 @@ from dataclasses import asdict, replace
 from itertools import groupby
 from typing import TypeVar
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.management.command import ResultT
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.progress import Progress
 from storage_model.management.snapshot import (
+    ABSENT,
     SNAPSHOT_CREATE,
     SNAPSHOT_DELETE,
     SNAPSHOT_LIST,
@@ -201,7 +202,23 @@ async def list_space_needs(
 @handles(SNAPSHOT_DELETE)
 async def delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
     """Delete a snapshot at one site, and wait until its space is free."""
-    return await execute_at_site(context, request, _plan_deletion, _delete, "freeing the space of")
+    try:
+        return await execute_at_site(context, request, _plan_deletion, _delete, "freeing the space of")
+    except UserError as error:
+        if error.code is not ErrorCode.NOT_FOUND or not await _is_absent(context, request):
+            raise
+    await context.present(Plan())
+    site = request.site or context.site
+    return SnapshotResult(site, request.name, request.snapshot, "", 0, ABSENT, None, 0, None, (), ())
+
+
+async def _is_absent(context: Context, request: SnapshotRequest) -> bool:
+    """Return True if the volume exists, and both sites report that they lack the snapshot."""
+    try:
+        listed = await list_snapshots.function(context, SnapshotListRequest(request.name))
+    except UserError:
+        return False
+    return not listed.notes and all(each.snapshot != request.snapshot for each in listed.snapshots)
 
 
 @step("snapshot.plan-deletion", is_read_only=True)

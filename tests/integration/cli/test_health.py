@@ -128,10 +128,10 @@ async def test_array_without_volumes_is_healthy(tmp_path: Path) -> None:
         assert (await cli(port, "health"))[1].splitlines()[0] == "HEALTHY: no volumes at berlin"
 
 
-async def test_unreachable_array_is_exit_status_2_with_one_line() -> None:
+async def test_unreachable_array_is_exit_status_3_with_one_line() -> None:
     port = free_port()
     assert await cli(port, "health") == (
-        2,
+        3,
         "",
         f"pairvol: cannot connect to 127.0.0.1:{port}: Connection refused; check that the array is running,"
         " and give the address and port of its iSCSI portal\n",

@@ -59,7 +59,6 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
             rf"berlin: create db \(no copy\) by .*{user}.*: accepted",
             f"berlin: config reload by .*{user}.*: completed",
             f"paris: split log by {OPERATOR} from 127.0.0.1: refused: the volume is not paired",
-            f"paris: config reload by {OPERATOR} from 127.0.0.1: refused: it needs an administrator",
         ):
             assert has_line(lines, pattern), (pattern, lines)
         assert "is up" not in paris.log

@@ -230,7 +230,7 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
         ("restore", {"abort": True}, "is not being restored"),
         ("delete", {"name": "db"}, "covers all of shop"),
         ("delete", {"site": "paris"}, "one of shop exists only at berlin, not at paris; omit --site paris"),
-        ("delete", {"site": "paris", "snapshot": "other"}, "at paris: shop has no snapshot other"),
+        ("delete", {"name": "shpo"}, "did you mean shop"),
     ):
         with pytest.raises(UserError, match=expected):
             await berlin.manage(f"snapshot {verb}", **{"name": "shop", "snapshot": "one"} | arguments)

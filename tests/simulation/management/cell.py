@@ -65,12 +65,12 @@ class Lab:
         self._root = root
         self._is_verbose = verbose
         self._backup = asyncio.run(_init_and_join(root))
-        self._backup, self._host = self.run_scenario(_add_volumes)
+        self._backup, self.host = self.run_scenario(_add_volumes)
 
     def run(self, invocation: Invocation, fault: Fault | None = None, step: int = 0) -> Outcome:
         """Run a command, and inject ``fault`` after its durable step number ``step``. Raises CellFailed."""
         return self.run_scenario(
-            lambda world: _Cell(world, self._host, fault, step).run(invocation),
+            lambda world: _Cell(world, self.host, fault, step).run(invocation),
             verbose=self._is_verbose and fault is not None,
         )
 

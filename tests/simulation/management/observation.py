@@ -59,8 +59,9 @@ async def read_wwids(world: World) -> dict[str, str]:
 
 async def _query(world: World, command: str, site: str = "berlin") -> Any:
     reply = await world.pairvol(f"{command} --json", site)
-    assert reply.output, f"{site}: pairvol {command}: {reply.error}"
-    return json.loads(reply.output)
+    document = json.loads(reply.output)
+    assert "problem" not in document, f"{site}: pairvol {command}: {reply.error}"
+    return document
 
 
 def _name_hosts(site: dict[str, Any]) -> list[dict[str, Any]]:

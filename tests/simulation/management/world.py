@@ -22,6 +22,7 @@ from unittest.mock import patch
 import target.array.array
 import target.array.reload
 import target.iscsi.portal
+from initiator_shim.pair_control.exit_codes import USER_ERROR
 from storage_model.errors import PairvolError
 from storage_model.process.locations import ADMIN_SOCKET, ISCSI_SOCKET
 from target.array.array import Array
@@ -29,6 +30,7 @@ from target.array.health import HealthMonitor
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.cli.arguments import parse_arguments
+from target.cli.main import report_error
 from target.iscsi.portal import AdminConnection, IscsiPortal
 from target.management.services.api import server as api_server
 from target.management.services.api.server import ApiServer
@@ -50,7 +52,6 @@ ADDRESSES = {"berlin": "127.0.0.1", "paris": "127.0.0.2"}
 """The address of each site, which is also the name of its simulated machine."""
 _SOCKET_PORTS = {ADMIN_SOCKET: 1, ISCSI_SOCKET: 2}
 _THREAD_SECONDS = 0.001
-_UNREACHABLE = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,8 +154,8 @@ class World(Environment):
                 args.command.prepare(args)
                 return cast(int, await args.command.log_in_and_run(args))
             except PairvolError as problem:
-                print(problem, file=error)
-                return _UNREACHABLE
+                report_error(problem, is_json="--json" in line)
+                return USER_ERROR
 
         output = io.StringIO()
         error = io.StringIO()
