@@ -13,8 +13,8 @@ from storage_model.health.schedule_findings import check_missing_backups, check_
 from storage_model.health.service_findings import check_disks, check_service
 from storage_model.health.site_findings import (
     check_certificates,
+    check_conflicts,
     check_link,
-    check_overridden,
     check_pair_lists,
     check_site,
     check_versions,
@@ -40,7 +40,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     sites = [local] if peer is None else [local, peer]
     views = _build_views(local, peer, pairs)
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
-    found += (*check_overridden(local), *check_versions(local), *check_schedules(sites, now))
+    found += (*check_conflicts(sites), *check_versions(local), *check_schedules(sites, now))
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     found += _merge(check_missing_backups(sites))
@@ -135,7 +135,9 @@ def _summarize_volume(view: VolumeView) -> VolumeSummary:
         return VolumeSummary(volume.name, volume.lun, volume.size_bytes, "vault", "", volume.backup, (), state)
     if status is None:
         state = "offline" if volume.service is Service.OFFLINE else "not replicated"
-        return VolumeSummary(volume.name, volume.lun, volume.size_bytes, "local", "", "", (volume.service,), state)
+        return VolumeSummary(
+            volume.name, volume.lun, volume.size_bytes, "local", "", volume.group, (volume.service,), state
+        )
     kind = "active/active" if status.is_stretched else "active/passive"
     return VolumeSummary(
         volume.name,

@@ -146,6 +146,7 @@ class VolumeFacts(Message, frozen=True):
     """True if the quorum disk arms itself as soon as it is in sync."""
     is_managed: bool = True
     """False if the volume is hand-written, so that no command changes its settings."""
+    group: str = ""
 
 
 class AccessFacts(Message, frozen=True):
@@ -281,13 +282,32 @@ class CatalogProblem(Message, frozen=True):
     """The condition and the command line of each way to resolve a problem that waits for the operator's decision."""
 
 
-class OverriddenValue(Message, frozen=True):
-    """The settings of a catalog entry that a concurrent change at the other site has overridden."""
+class Rule(StrEnum):
+    """The rules of ``storage_model.management.rules``."""
 
-    entry: str
+    NAME = "name"
+    LUN = "lun"
+    GROUP_MODE = "group_mode"
+    PARTLY_REPLICATED = "partly_replicated"
+    SCHEDULE_OVERLAP = "schedule_overlap"
+    SCHEDULE_SUBJECT = "schedule_subject"
+    CHAP = "chap"
+    LIMIT = "limit"
+    OVERRIDDEN = "overridden"
+    """A merge has discarded the values in the conflict's ``text``, because the other site had changed them too."""
+
+
+class Conflict(Message, frozen=True):
+    """A broken ``rule``. ``alternative`` is the advice for a command that is refused because it would break it."""
+
+    rule: Rule
+    subject: str
     text: str
-    command: str
-    """The command line that clears the finding."""
+    alternative: str
+    choices: tuple[tuple[str, str], ...]
+    """The condition and the command line of each way to resolve the conflict."""
+    held: tuple[str, ...] = ()
+    """The snapshot schedules that delete nothing meanwhile, and the backups that pause, by ``name_entry``."""
 
 
 class SiteFacts(Message, frozen=True):
@@ -314,7 +334,7 @@ class SiteFacts(Message, frozen=True):
     access: tuple[AccessFacts, ...] | None = None
     """The access rules. None just after a change, which the peer may not have applied or reported yet."""
     catalog_problems: tuple[CatalogProblem, ...] = ()
-    overridden: tuple[OverriddenValue, ...] = ()
+    conflicts: tuple[Conflict, ...] = ()
     release: Release | None = None
     schedules: tuple[ScheduleStatus, ...] = ()
 

@@ -58,6 +58,7 @@ class Kind(StrEnum):
     IMAGE_RESTORE_FAILED = "image_restore_failed"
     RESYNC_IMAGE = "resync_image"
     STALE = "stale"
+    CONFLICT = "conflict"
     NOT_APPLIED = "not_applied"
     OVERRIDDEN = "overridden"
     ONE_SITE_ONLY = "one_site_only"

@@ -38,14 +38,12 @@ def summarize_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Sche
 
 
 def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
-    """Yield a finding for each schedule that has no volumes, fails, is overdue, or has a damaged recovery point."""
+    """Yield a finding for each schedule that fails, is overdue, or has a damaged recovery point."""
     for reports in _group_reports(sites):
         site, status = reports[0]
         may_run_unseen = not status.is_active and len(reports) == 1
         if not status.has_volumes and not may_run_unseen:
-            text = f"has {status.describe_settings()}, but {site} has no such volume or group"
-            yield Finding(Kind.SCHEDULE_FAILED, status.name, text, site=site, fixes=(_suggest_end(status),))
-            continue
+            continue  # that is a conflict
         if failed := next((each for each in reports if each.status.problem and each.status.has_volumes), None):
             yield _report_failure(*failed)
         if _is_overdue(status, now) and not (may_run_unseen and status.kind is ScheduleKind.SNAPSHOT):
@@ -107,9 +105,3 @@ def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
         detail += "; if transfers stay this slow, raise --every or --rate with pairvol backup add"
     text = f"a {status.kind.product} is overdue"
     return Finding(Kind.SCHEDULE_OVERDUE, status.name, text, detail, site=site, fixes=tuple(fixes))
-
-
-def _suggest_end(status: ScheduleStatus) -> Fix:
-    if status.kind is ScheduleKind.SNAPSHOT:
-        return Fix("To end the schedule", f"pairvol snapshot schedule {status.name} --off")
-    return Fix("To end the backups, and keep the recovery points", f"pairvol backup remove {status.name} --force")

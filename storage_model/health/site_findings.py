@@ -7,6 +7,7 @@ from storage_model.health.facts import (
     EndpointFacts,
     FileSystemFacts,
     GreetingFacts,
+    Rule,
     Service,
     SiteFacts,
     name_volume,
@@ -26,6 +27,7 @@ _SERVING = (Service.READ_WRITE, Service.READ_ONLY)
 _REKEY = Fix("If pairvol has generated the certificate", "pairvol site rekey link")
 _ROTATE_WITNESS = Fix("For the built-in witness, on its machine", "pairvol witness token --rotate")
 _RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairvol config reload")
+_RULES_OF_ONE_SITE = (Rule.NAME, Rule.LUN, Rule.PARTLY_REPLICATED, Rule.SCHEDULE_SUBJECT)
 
 
 def check_site(site: SiteFacts) -> Iterator[Finding]:
@@ -53,11 +55,20 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
 
 
-def check_overridden(local: SiteFacts) -> Iterator[Finding]:
-    """Yield the changes of the catalog that a merge has discarded. Both sites have the same list."""
-    for each in local.overridden:
-        text, fix = "both sites changed it while disconnected", Fix("To clear this finding", each.command)
-        yield Finding(Kind.OVERRIDDEN, each.entry, text, f"overridden: {each.text}", fixes=(fix,))
+def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield the broken rules of the catalog, and its overridden values. The local site's list has precedence."""
+    local, *others = sites
+    # The peer's report may predate a command that has just resolved a conflict of both sites.
+    remote = [each for site in others for each in site.conflicts if each.rule in _RULES_OF_ONE_SITE]
+    for conflict in dict.fromkeys((*local.conflicts, *remote)):
+        fixes = tuple(Fix(*choice) for choice in conflict.choices)
+        effect = "no snapshot or recovery point of it expires meanwhile" if conflict.held else ""
+        if conflict.rule is Rule.OVERRIDDEN:
+            text = "both sites changed it while disconnected"
+            detail = "; ".join(filter(None, (f"overridden: {conflict.text}", effect)))
+            yield Finding(Kind.OVERRIDDEN, conflict.subject, text, detail, fixes=fixes)
+        else:
+            yield Finding(Kind.CONFLICT, conflict.subject, conflict.text, effect, fixes=fixes)
 
 
 def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:

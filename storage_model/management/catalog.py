@@ -20,6 +20,14 @@ from storage_model.management.witness import WitnessSettings
 _T = TypeVar("_T")
 _ScheduleT = TypeVar("_ScheduleT", bound="Schedule")
 
+SCHEDULE = "schedule"
+BACKUP = "backup"
+
+
+def name_entry(kind: str, name: str) -> str:
+    """Return the key in ``Catalog.overridden`` for the SCHEDULE or the BACKUP of the volume or group ``name``."""
+    return f"{kind}/{name}"
+
 
 class Mode(StrEnum):
     """The replication mode of a volume."""
@@ -35,7 +43,7 @@ class Mode(StrEnum):
 
 
 class VolumeSettings(Stored, frozen=True):
-    """The settings that both replicas of a volume have. Sizes are in bytes; ``group`` is "" for a local volume."""
+    """The settings that both replicas of a volume have. Sizes are in bytes. A local volume may have no group."""
 
     lun: Unsigned
     size_bytes: Unsigned
@@ -90,6 +98,8 @@ class Removal(Stored, frozen=True, tag=True):
     """The site whose data must outlive the pair. The removal is cancelled if that site loses the P-VOL or any data."""
     ended_schedules: tuple[str, ...] = ()
     """The names whose schedules and backups end with the volume, because they select no other."""
+    group: str = ""
+    """The group of the local volume that remains."""
 
     def is_imposed_on(self, site: str) -> bool:
         """Return True if the peer of ``site`` has ordered the removal alone, and ``site`` is to lose its replica."""
@@ -253,7 +263,8 @@ class Catalog(Stored, frozen=True):
             hosts[key] = replace(host, mappings=host.mappings - mapped | kept)
         served_at = tuple(site for site in sites if site != removal.hidden_at)
         kept_at = self.kept | ({name: served_at} if served_at else {})
-        scheduled = self._with_schedules_at(name, (removal.source,) if removal.source else served_at)
+        sources = (removal.source,) if removal.source else served_at
+        scheduled = self._with_schedules_at(name, sources)._with_schedules_at(removal.group, sources)
         return replace(
             scheduled.without_schedules(removal.ended_schedules),
             volumes=_omit(self.volumes, name),
@@ -262,7 +273,7 @@ class Catalog(Stored, frozen=True):
         )
 
     def _with_schedules_at(self, name: str, sites: Sequence[str]) -> "Catalog":
-        """Let the schedules of a volume that becomes local run at one of the ``sites`` that keep its data."""
+        """Let the schedules of a volume or group that becomes local run at one of the ``sites`` that keep its data."""
 
         def move(schedule: _ScheduleT | None) -> _ScheduleT | None:
             return replace(schedule, site=sites[0]) if schedule and sites and schedule.site not in sites else schedule

@@ -11,13 +11,12 @@ the fact's change, that fact has been deleted. This gives three guarantees:
 1. If one version includes all changes of the other, the merge is that version.
 2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the later,
    or else the larger of two sizes or numbers of snapshots to keep. The array that merges them notes an overridden
-   setting of a host or of the witness in the catalog, for ``pairvol health``.
-3. A merge never revives a removed host or mapping, or a replaced secret.
+   setting of a host, a schedule, a backup or the witness in the catalog, for ``pairvol health``.
+3. A merge never revives a removed host, mapping, schedule or backup, or a replaced secret.
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
 
-Commands add volumes only while both arrays are connected and locked. The rules that span volumes, such as
-unique LUNs, therefore never depend on a merge.
+A merge can break a rule that spans entries. ``storage_model.management.rules`` finds such conflicts afterwards.
 """
 
 from collections.abc import Iterator
@@ -29,15 +28,26 @@ from typing import Any, NamedTuple
 
 from msgspec import field
 
+from storage_model.backup.periods import format_interval
 from storage_model.formats import Message, Stored, Unsigned, encode_json
-from storage_model.management.catalog import Catalog, Host, SnapshotSchedule, VolumeMapping
+from storage_model.management.catalog import (
+    BACKUP,
+    SCHEDULE,
+    BackupSchedule,
+    Catalog,
+    Host,
+    SnapshotSchedule,
+    VolumeMapping,
+    name_entry,
+)
+from storage_model.options.sizes import format_bytes
 
 MAX_HISTORY = 1024
 """The number of changes that a version lists. It is assumed to include all older ones."""
 
 _HOST_SETTINGS = tuple(name for name in Host.__struct_fields__ if name != "mappings")
 _SCHEDULE_SETTINGS = SnapshotSchedule.__struct_fields__
-_TABLES = {"overridden": "overridden", "backup": "backups"}
+_TABLES = {"overridden": "overridden"}
 """The fields of the catalog in which each item is one fact, by the first part of its path."""
 _Path = tuple[str, ...]
 """The name of a fact. Its first two parts name the entry of the catalog to which it belongs. No part has a space."""
@@ -126,11 +136,19 @@ class CatalogVersion(Stored, frozen=True, dict=True):
 
         Volumes are left out. A site can only remove or unpair one alone, and the merge keeps what either site has kept.
         """
-        merged, texts = dict(_list_facts(self.merge(other).catalog)), dict[str, list[str]]()
+        catalog = self.merge(other).catalog
+        merged = dict(_list_facts(catalog))
+        replicated = {each for name, entry in catalog.volumes.items() for each in (name, entry.settings.group)}
+        texts: dict[str, list[str]] = {}
         for version, rival in ((self, other), (other, self)):
             for path, fact in version._index_facts().items():
-                if path[0] in ("host", "setting") and not rival.includes(fact.stamp) and merged.get(path) != fact.value:
-                    texts.setdefault(path[1], []).append(_describe_fact(path, fact.value))
+                if rival.includes(fact.stamp) or merged.get(path) == fact.value:
+                    continue
+                kind, name = path[:2]
+                if kind in ("host", "setting"):
+                    texts.setdefault(name, []).append(_describe_fact(path, fact.value))
+                elif kind in (SCHEDULE, BACKUP) and not (name in replicated and _is_only_site(fact, merged.get(path))):
+                    texts.setdefault(name_entry(kind, name), []).append(_describe_schedule_fact(path, fact.value))
         return {entry: ", ".join(sorted(set(each))) for entry, each in texts.items()}
 
     def make_outline(self) -> Outline:
@@ -165,6 +183,23 @@ def _keeps_larger_value(path: _Path) -> bool:
     return (path[0], *path[2:]) in (("volume", "size"), ("schedule", "keep"))
 
 
+def _is_only_site(fact: _Fact, merged: object) -> bool:
+    """Return True if a fact of a schedule differs from ``merged`` only in its site, which replicated volumes ignore."""
+    if isinstance(merged, BackupSchedule):
+        return bool(replace(fact.value, site=merged.site) == merged)
+    return isinstance(fact.value, str)
+
+
+def _describe_schedule_fact(path: _Path, value: object) -> str:
+    """Return a setting of a snapshot schedule, or the settings of a backup without its token."""
+    if isinstance(value, BackupSchedule):
+        rate = f" at {format_bytes(value.bytes_per_second)}/s" if value.bytes_per_second else ""
+        return f"a backup every {format_interval(value.every_seconds)} to {value.vault}{rate}"
+    if path[2:] == ("every_seconds",) and isinstance(value, int):
+        return f"--every {format_interval(value)}"
+    return f"--keep {value}" if path[2:] == ("keep",) else "the other site's schedule"
+
+
 def _describe_fact(path: _Path, value: object) -> str:
     """Return the setting of a host or of the installation. The ``repr`` of a value has no secret."""
     if len(path) == 4:
@@ -182,7 +217,11 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
     for kind, table in _TABLES.items():
         yield from (((kind, name), value) for name, value in getattr(catalog, table).items())
     for name, schedule in catalog.schedules.items():
-        yield from ((("schedule", name, setting), getattr(schedule, setting)) for setting in _SCHEDULE_SETTINGS)
+        yield (SCHEDULE, name), True
+        yield from (((SCHEDULE, name, setting), getattr(schedule, setting)) for setting in _SCHEDULE_SETTINGS)
+    for name, backup in catalog.backups.items():
+        yield (BACKUP, name), True
+        yield (BACKUP, name, "settings"), backup
     for name, sites in catalog.kept.items():
         yield from ((("kept", name, site), True) for site in sites)
     if catalog.witness is not None:
@@ -202,8 +241,10 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             catalog = replace(catalog, **{name: values[()]})
         elif kind in _TABLES:
             getattr(catalog, _TABLES[kind])[name] = values[()]
-        elif kind == "schedule" and len(values) == len(_SCHEDULE_SETTINGS):
-            catalog.schedules[name] = SnapshotSchedule(**{setting: value for (setting,), value in values.items()})
+        elif kind == SCHEDULE and len(values) == 1 + len(_SCHEDULE_SETTINGS):
+            catalog.schedules[name] = SnapshotSchedule(**{setting: values[setting,] for setting in _SCHEDULE_SETTINGS})
+        elif kind == BACKUP and len(values) == 2:
+            catalog.backups[name] = values["settings",]
         elif kind == "kept":
             catalog.kept[name] = tuple(site for (site,) in values)
         elif kind == "volume" and len(values) == 3:

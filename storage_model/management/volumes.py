@@ -46,7 +46,7 @@ class VolumeSetRequest(Request, frozen=True):
 
 
 class VolumeSummary(Message, frozen=True, kw_only=True):
-    """The settings of a volume. ``group`` and ``fence`` are None for a local volume."""
+    """The settings of a volume. A local volume has no ``fence``, and may have no ``group``."""
 
     name: str
     size: str

@@ -373,9 +373,7 @@ class HealthMonitor:
         ]
         facts = SiteFacts(config.site, config.serial, tuple(volumes), file_systems=self._file_systems)
         facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=self._remote.join_problem)
-        facts = replace(
-            facts, catalog_problems=self._remote.catalog_problems, overridden=self._remote.overridden_values
-        )
+        facts = replace(facts, catalog_problems=self._remote.catalog_problems, conflicts=self._remote.conflicts)
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
         facts = replace(facts, release=Release(VERSION, VERSIONS), schedules=self._remote.schedules)
         if peer is None:
@@ -419,6 +417,7 @@ class HealthMonitor:
         serial = self._volumes.config.serial
         has_catalog_problem = any(each.subject == name_volume(name) for each in self._remote.catalog_problems)
         is_won_by_claim = control is not None and control.replica.identity.is_won_by_claim
+        group = self._volumes.groups.members[name].group
         return VolumeFacts(
             name,
             config.lun,
@@ -445,16 +444,17 @@ class HealthMonitor:
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
             backup=config.backup or "",
             is_managed=config.is_managed,
-            missing_backup=self._find_missing_backup(config, control),
+            missing_backup=self._find_missing_backup(config, group),
             quorum_hosts=self._list_quorum_hosts(config.lun) if is_won_by_claim else (),
             has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),
             should_arm=control is not None and control.replica.record.committed.should_arm,
+            group=group,
         )
 
-    def _find_missing_backup(self, config: VolumeConfig, control: PairControl | None) -> str:
+    def _find_missing_backup(self, config: VolumeConfig, group: str) -> str:
         if not config.needs_backup or config.pending or config.name not in self._volumes:
             return ""
-        scope = config.name if control is None else control.group_name
+        scope = group or config.name
         backups = {each.name for each in self._remote.schedules if each.kind is ScheduleKind.BACKUP}
         return scope if backups.isdisjoint((config.name, scope)) else ""
 

@@ -4,12 +4,13 @@ An offline volume does not keep the array from serving the others. Its LUN has a
 its pair has no replica, so the peer continues as if this array were down. A reload tries the volume again.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
 from storage_model.errors import UserError
 from storage_model.health.facts import CauseKind
+from storage_model.management.groups import Member
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_failover_ready
@@ -53,6 +54,8 @@ class OfflineSet:
     """The volume name of each stored pair that gets no replica, by pair name."""
     orphans: Mapping[str, UserError] = field(default_factory=dict)
     """The error for each of these pairs whose volume is not configured either, by pair name."""
+    members: Sequence[Member] = ()
+    """The mode and the group of each offline volume."""
 
     @property
     def volume_names(self) -> set[str]:
@@ -105,6 +108,7 @@ def find_offline(
         {volume: causes[volume.name] for volume in config.volumes if volume.name in causes},
         {name: volume for name, volume in volume_of.items() if volume in causes},
         {name: error for name, error in conflicts.items() if volume_of[name] not in configured},
+        [member for member in config.list_members() if member.volume in causes],
     )
 
 

@@ -7,8 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from storage_model.health.facts import CatalogProblem, OverriddenValue
+from storage_model.health.facts import CatalogProblem, Conflict
 from storage_model.management.backup import ScheduleStatus
+from storage_model.management.catalog import Catalog
+from storage_model.management.groups import Groups
+from storage_model.management.rules import Inventory, find_conflicts
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
@@ -42,11 +45,34 @@ class RemoteSites:
         """The reason why a pending join has not completed."""
         self.catalog_problems: tuple[CatalogProblem, ...] = ()
         """The parts of the catalog that this array has failed to apply."""
-        self.overridden_values: tuple[OverriddenValue, ...] = ()
+        self.catalog = Catalog()
+        """The latest stored catalog, which may not be in effect yet."""
+        self._conflicts: tuple[Catalog, Groups, tuple[Conflict, ...]] | None = None
         self.schedules: tuple[ScheduleStatus, ...] = ()
         """The state of the scheduled snapshots and backups, at most a second old."""
         self.has_connected = asyncio.Event()
         """Set whenever ``peer.rpc`` has opened. Its one waiter clears it."""
+
+    @property
+    def inventory(self) -> Inventory:
+        """The input of the catalog's rules for this site."""
+        config = self._volumes.config
+        return Inventory(
+            config.site_name,
+            config.serial,
+            config.peer_site_name,
+            "" if config.remote_copy is None else config.remote_copy.peer_serial,
+            tuple(self._volumes.groups.members.values()),
+            sum(rule.initiator not in self.catalog.hosts for rule in config.access),
+        )
+
+    @property
+    def conflicts(self) -> tuple[Conflict, ...]:
+        """The rules that ``catalog`` breaks at this site. They are checked after each change or merge."""
+        groups = self._volumes.groups
+        if self._conflicts is None or self._conflicts[0] is not self.catalog or self._conflicts[1] is not groups:
+            self._conflicts = self.catalog, groups, find_conflicts(self.catalog, self.inventory)
+        return self._conflicts[2]
 
     def create_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> Peer:
         """Set ``peer``, which the caller prepares and starts."""

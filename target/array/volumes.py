@@ -18,6 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
+from storage_model.management.groups import Groups
 from storage_model.nexus import normalise_name
 from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotRecord, SnapshotState
@@ -93,6 +94,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         on_pair_changed: Callable[[Replica], None],
     ) -> None:
         self.config = config
+        self._groups: tuple[ArrayConfig, OfflineSet, Groups] | None = None
         """The configuration in effect. After :meth:`start`, it lacks the offline volumes and their pairs."""
         self._login_keys = config.login  # a reload does not change them
         self.offline = OfflineSet()
@@ -126,6 +128,13 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     def __len__(self) -> int:
         return len(self._served)
+
+    @property
+    def groups(self) -> Groups:
+        """The groups of all volumes, including the offline ones. The object changes only with the configuration."""
+        if self._groups is None or self._groups[0] is not self.config or self._groups[1] is not self.offline:
+            self._groups = self.config, self.offline, Groups((*self.config.list_members(), *self.offline.members))
+        return self._groups[2]
 
     def require(self, name: str) -> ServedVolume:
         """Return the volume ``name``. Raises UserError unless hosts can use it."""

@@ -14,7 +14,6 @@ from storage_model.standards.iscsi_chap import MAX_NAME_BYTES
 from target.configuration.schema import FILE_ONLY, NOT_A_KEY, Converted, OptionalPath, OptionalVariable, Table
 from target.configuration.volumes import MAX_LUN
 
-MAX_RULES = 1024
 MAX_PATTERN_LENGTH = 223  # the maximum length of an iSCSI name (RFC 7143 §4.2.7.1)
 
 Network = IPv4Network | IPv6Network

@@ -14,16 +14,18 @@ from msgspec import NODEFAULT, Meta, field
 from msgspec.structs import asdict
 
 from storage_model.errors import UserError
+from storage_model.management.groups import Member
+from storage_model.management.rules import MAX_ACCESS_RULES
 from storage_model.options.address import Address, split_address
 from storage_model.options.broker import Broker
 from storage_model.options.sizes import format_exact_size, parse_size
 from storage_model.options.toml_errors import explain_toml_error
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
-from target.configuration.access import MAX_RULES, NO_AUTH, AccessConfig, ChapConfig, check_luns
+from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
 from target.configuration.login import LoginConfig
 from target.configuration.monitoring import EventsConfig, WebConfig
-from target.configuration.pairs import PairConfig, check_pairs
+from target.configuration.pairs import PairConfig, check_pairs, describe_member
 from target.configuration.portals import MAX_PORTAL_GROUPS, PortalGroupConfig, all_portal_groups, check_portal_groups
 from target.configuration.remote_copy import SERIAL_PATTERN, RemoteCopyConfig
 from target.configuration.schema import (
@@ -105,7 +107,9 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
     witness: Annotated[WitnessConfig | None, RELOADABLE] = None
     volumes: Annotated[tuple[VolumeConfig, ...], Meta(max_length=MAX_VOLUMES), RELOADABLE] = ()
     pairs: Annotated[tuple[PairConfig, ...], RELOADABLE] = ()
-    access: Annotated[tuple[AccessConfig, ...], Meta(max_length=MAX_RULES, title="access rules"), RELOADABLE] = ()
+    access: Annotated[
+        tuple[AccessConfig, ...], Meta(max_length=MAX_ACCESS_RULES, title="access rules"), RELOADABLE
+    ] = ()
     """The access rules; the first match applies. If there are none, every initiator may log in and use every LUN."""
     discovery: Annotated[ChapConfig, RELOADABLE] = NO_AUTH
     login_section: LoginConfig = field(name="login", default=LoginConfig())
@@ -172,6 +176,11 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
 
     def find_pair(self, volume: VolumeConfig) -> PairConfig | None:
         return next((pair for pair in self.pairs if pair.volume == volume.name), None)
+
+    def list_members(self) -> list[Member]:
+        """Return the mode and the group of each volume."""
+        pairs = {pair.volume: pair for pair in self.pairs}
+        return [describe_member(volume, pairs.get(volume.name)) for volume in self.volumes]
 
     def check(self) -> None:
         check_unique(self.volumes, "name", "lun", "ldev", "file")

@@ -157,6 +157,7 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
         physical_block_length=settings.physical,
         thin=settings.is_thin,
         quorum=settings.is_quorum,
+        group=(settings.group or None) if volume.origin is None else None,
         write_protected=volume.is_write_protected,
         pending=volume.pending,
         backup=volume.backup,

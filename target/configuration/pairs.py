@@ -7,6 +7,8 @@ from typing import Annotated
 from msgspec import field
 
 from storage_model.errors import UserError
+from storage_model.management.catalog import Mode
+from storage_model.management.groups import Member
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.states import FenceLevel
 from target.configuration.schema import (
@@ -65,6 +67,14 @@ class PairConfig(Table, frozen=True, kw_only=True):
             )
 
 
+def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:
+    """Return the mode and the group of a volume, which has ``pair``."""
+    if pair is None:
+        return Member(volume.name, volume.lun, group=volume.group or "")
+    mode = Mode.STRETCHED if pair.is_stretched else Mode.REPLICATED
+    return Member(volume.name, volume.lun, mode, pair.group, pair.name)
+
+
 def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) -> None:
     """Raise UserError if the pairs contradict each other or their volumes."""
     check_unique(pairs, "name")
@@ -79,6 +89,9 @@ def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) ->
         paired.add(pair.volume)
         if obstacle := by_name[pair.volume].pairing_obstacle:
             raise UserError(f"{where} {obstacle}", fix="remove that setting from the volume, or remove the pair")
+        if by_name[pair.volume].group is not None:
+            problem = f"{by_name[pair.volume].origin.label('group')} is set, but the volume has a pair"
+            raise UserError(problem, fix="move the key to its [[pairs]] section")
         members = groups[pair.group]
         members.append(pair)
         if pair.is_stretched is not members[0].is_stretched:

@@ -150,6 +150,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     """Whether to encrypt with AES-XTS, under the key in `FILE.key`."""
     quorum: Annotated[bool, RecordedAs("quorum")] = False
     """Whether the volume is a [quorum disk](quorum-disk.md)."""
+    group: Annotated[str | None, NAME, RELOADABLE, Metavar("GROUP")] = None
+    """The [group](snapshots.md#groups) of a local volume. That of a replicated volume is a key of its pair."""
     is_managed: Annotated[bool, NOT_A_KEY] = False
     """True if the volume comes from the site record, like the next three fields, and False if it is hand-written."""
     pending: Annotated[Pending | None, NOT_A_KEY] = None

@@ -6,34 +6,31 @@ from functools import partial
 from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
 from storage_model.snapshot import RESYNC_IMAGE_NAME, TRANSFER_NAME, SnapshotKind, SnapshotRecord
 from target.array.array import Array
-from target.configuration.config import ArrayConfig
 from target.configuration.volumes import check_snapshot_name
 
 
 def find_volumes(array: Array, name: str) -> list[str]:
     """Return the volumes of the consistency group, volume or pair ``name``. Raises UserError.
 
-    A group that is named after one of its own volumes or pairs is selected as a whole. A name that is offline or no
-    longer configured selects the volumes of its snapshots.
+    The volumes may be offline. A name that is no longer configured selects the volumes of its snapshots.
     """
-    config, records = array.config, array.snapshots.list_records()
-    group = [pair.volume for pair in config.pairs if pair.group == name]
-    single = [volume.name for volume in config.volumes if volume.name == name]
-    single = single or [pair.volume for pair in config.pairs if pair.name == name]
-    found = group if set(single) <= set(group) else single
+    config = array.config
+    records = array.snapshots.list_records()
+    found = [each.volume for each in sorted(array.volumes.groups.select(name), key=lambda each: each.lun)]
     if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
         return found
-    hint = suggest_name(name, _list_names(config))
+    hint = suggest_name(name, _list_names(array))
     if scope := next((each.scope for each in records if each.name == name), None):
         hint = f"; it is a snapshot, so put the volume or group first: {scope} {name}"
-    elif array.peer is not None and not did_you_mean(name, _list_names(config)):
+    elif array.peer is not None and not did_you_mean(name, _list_names(array)):
         hint += f"; if it is local to {config.peer_site_name}, run the command there"
     raise UnknownName(f"{config.site_name} serves no volume or group {name[:80]}{hint}", name)
 
 
-def _list_names(config: ArrayConfig) -> set[str]:
-    names = {each for pair in config.pairs for each in (pair.name, pair.group) if each}
-    return names | {volume.backup or volume.name for volume in config.volumes}
+def _list_names(array: Array) -> set[str]:
+    """Return the names to suggest. At a vault, the name of a backup replaces those of its volumes."""
+    stored = {volume.name: volume.backup for volume in array.config.volumes if volume.backup}
+    return array.volumes.groups.names.difference(stored).union(stored.values())
 
 
 def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: bool = False) -> list[SnapshotRecord]:

@@ -134,13 +134,12 @@ def _format_restored(result: BackupRestoreResult) -> str:
         written = format_bytes(result.restored.restored_bytes)
         return format_restored_volumes(result.restored, f"{result.point.name} restored to {point}: {written} written")
     options = " ".join(f"--volume {each.name}" for each in result.added)
-    group = result.point.name if result.needs_backup else "GROUP"
     lines = [
         f"{point} of {result.point.name} restored as local volumes:",
         *(f"  volume {each.name}: LUN {each.lun}, WWID {each.wwid}" for each in result.added),
         f"Give them to a host with: pairvol host add HOST {options}",
         "If this is the only site, add a second with: pairvol site token, and then pairvol witness set TOKEN",
-        f"With two sites, replicate each with: pairvol volume set VOLUME --active-active --group {group}",
+        "With two sites, replicate each with: pairvol volume set VOLUME --active-active",
     ]
     if result.needs_backup:
         lines.append("Health warns while they have no backup. Add one with: pairvol backup add NAME TOKEN")

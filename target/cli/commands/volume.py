@@ -146,7 +146,8 @@ def _get_exit_status(result: VolumeResult) -> int:
 
 
 def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
-    kind = "at this site only" if result.mode is Mode.LOCAL else f"{result.mode}, group {result.group}"
+    kind = "at this site only" if result.mode is Mode.LOCAL else str(result.mode)
+    kind += f", group {result.group}" if result.group else ""
     if result.mode is Mode.REPLICATED:
         kind += f", fence level {result.fence}"
     rows = [("LUN", result.lun), ("WWID", result.wwid)]

@@ -18,7 +18,16 @@ from storage_model.backup.periods import find_period
 from storage_model.backup.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VolumeShape
 from storage_model.errors import PairvolError, UserError
 from storage_model.management.backup import ScheduleKind, ScheduleStatus
-from storage_model.management.catalog import BackupSchedule, Schedule, SnapshotSchedule
+from storage_model.management.catalog import (
+    BACKUP,
+    SCHEDULE,
+    BackupSchedule,
+    Mode,
+    Schedule,
+    SnapshotSchedule,
+    name_entry,
+)
+from storage_model.management.rules import list_held
 from storage_model.management.snapshot import SnapshotInfo
 from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
@@ -31,7 +40,6 @@ from target.array.served_volume import ServedVolume, make_throttle
 from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
 from target.backup.transfer import Upload
-from target.configuration.config import ArrayConfig
 from target.management.backup.restored_volumes import settle_volumes
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
@@ -59,28 +67,37 @@ _ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
 _JobT = TypeVar("_JobT", bound="_Job[Any]")
 
 
-def index_members(array: Array) -> dict[str, list[ServedVolume]]:
-    """Return the served volumes of each group, pair and volume, in an order that both sites share."""
-    singles, groups = dict[str, list[ServedVolume]](), dict[str, list[ServedVolume]]()
-    for volume in sorted(array.volumes.values(), key=_name_at_both_sites):
-        if volume.config.pending is None:
-            singles[volume.name] = singles[_name_at_both_sites(volume)] = [volume]
-            # A volume that is still joining its group may have its only complete data at the other site.
-            if volume.control is not None and volume.control.replica.is_member:
-                groups.setdefault(volume.control.group_name, []).append(volume)
-    return singles | groups
+def find_served(array: Array, name: str) -> list[ServedVolume]:
+    """Return the served volumes of the group, pair or volume ``name``, in an order that both sites share."""
+    groups = array.volumes.groups
+    served = filter(None, (array.volumes.get(each.volume) for each in groups.select(name)))
+    visible = [each for each in served if each.config.pending is None]
+    joined = list(filter(_has_group_data, visible))
+    return joined or [each for each in visible if name in (each.name, _name_at_both_sites(each))]
+
+
+def _has_group_data(volume: ServedVolume) -> bool:
+    """Return False for a replica that is still joining its group, and may have its only complete data at the peer."""
+    if volume.control is None or volume.control.replica.is_member:
+        return True
+    role = volume.control.replica.role
+    return role is PairRole.P_VOL or (role is PairRole.SMPL and volume.config.is_managed)
 
 
 def list_members(array: Array, name: str) -> list[ServedVolume]:
-    """Return one entry of :func:`index_members`. Raises UserError."""
-    if (members := index_members(array).get(name)) is None:
+    """Like :func:`find_served`, but raise UserError if there is no volume, or if one is offline."""
+    members = find_served(array, name)
+    if not members:
         raise UserError(f"{array.config.site_name} serves no volume or group {name}", fix="see pairvol volume list")
+    for member in array.volumes.groups.select(name):
+        if member.mode is Mode.LOCAL and member.volume not in array.volumes:
+            raise UserError(f"volume {member.volume} of group {name} is offline", fix="see pairvol health")
     return members
 
 
-def _list_names(config: ArrayConfig) -> set[str]:
-    """Return the names of all volumes, pairs and groups, including the offline ones."""
-    return {each.name for each in config.volumes} | {name for each in config.pairs for name in (each.name, each.group)}
+def _find_leading(members: Sequence[ServedVolume]) -> ServedVolume:
+    """Return the volume whose primary site is that of the group. It is replicated if any is."""
+    return next((each for each in members if each.control and each.control.replica.is_member), members[0])
 
 
 def _name_at_both_sites(volume: ServedVolume) -> str:
@@ -151,7 +168,8 @@ class _Job(ABC, Generic[_ScheduleT]):
         return self._attempt is not None and not self._attempt.done()
 
     def _is_active(self, members: Sequence[ServedVolume]) -> bool:
-        control, array = members[0].control if members else None, self._array
+        array = self._array
+        control = _find_leading(members).control if members else None
         if control is not None and control.replica.role is PairRole.SMPL and control.replica.record.committed.epoch:
             return False  # the pair was deleted, and nothing says which of its two volumes the hosts use
         if control is None or control.replica.role is PairRole.SMPL:
@@ -219,6 +237,12 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
             await take_snapshot(array, [each.name for each in members], self.name, label, SnapshotKind.SCHEDULED)
             await self._expire(peer_times)
 
+    @property
+    def _may_delete(self) -> bool:
+        remote = self._array.remote
+        is_current = remote.catalog.schedules.get(self.name) == self.schedule
+        return is_current and name_entry(SCHEDULE, self.name) not in list_held(remote.conflicts)
+
     async def _list_peer_times(self) -> list[float]:
         """Return the times of the active peer's snapshots, which replace those that this site took before."""
         listed: Sequence[SnapshotInfo] = ()
@@ -228,7 +252,10 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         return [each.created_at for each in listed if (each.site, each.name, each.kind, each.state) == wanted]
 
     async def _expire(self, peer_times: Sequence[float]) -> None:
-        """Delete each snapshot of the schedule that has ``keep`` valid successors, unless it is in use."""
+        """Delete each snapshot of the schedule that has ``keep`` valid successors, unless it is in use.
+
+        Nothing is deleted while a conflict concerns the schedule, or after the schedule has changed.
+        """
         snapshots, times = self._array.snapshots, list[float]()
         for records in reversed(snapshots.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])):
             successors = len(times) + sum(each > records[0].created_at for each in peer_times)
@@ -236,7 +263,7 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
             is_in_use = records[0].number in self._array.restores.running or any(
                 each.restore or each.export for each in records
             )
-            if successors >= (self.schedule.keep if is_valid else 1) and not is_in_use:
+            if successors >= (self.schedule.keep if is_valid else 1) and not is_in_use and self._may_delete:
                 await snapshots.delete(records[0].number)
             elif is_valid:
                 times.append(records[0].created_at)
@@ -312,7 +339,7 @@ class BackupJob(_Job[BackupSchedule]):
         peer = self._array.config.peer_site_name
         position = inventory.last_site, inventory.points[-1].id if inventory.points else ""
         if inventory.last_site == peer and position != self._accepted:
-            if not await _confirm_primary(list_members(self._array, self.name)[0]):
+            if not await _confirm_primary(_find_leading(list_members(self._array, self.name))):
                 self.disputed = position
                 raise UserError(
                     f"{peer} may have taken over {self.name}, because it has sent the last backup and is not connected",
@@ -346,6 +373,9 @@ class BackupJob(_Job[BackupSchedule]):
 
     def _list_volumes(self) -> dict[str, VolumeShape]:
         members = list_members(self._array, self.name)
+        if name_entry(BACKUP, self.name) in list_held(self._array.remote.conflicts):
+            problem = f"the backups of {self.name} are paused, because new recovery points could displace other data"
+            raise UserError(problem, fix="resolve the conflict that pairvol health reports")
         if not self._is_active(members):
             raise UserError(f"this is no longer the primary site of {self.name}", fix="see pairvol status")
         check_consistent(self._array, [each.name for each in members])
@@ -389,16 +419,14 @@ class Scheduler:
         """Make the jobs match the catalog, start those that are due, and publish and return their states."""
         array, catalog = self._array, self._catalog.version.catalog
         for name in self.backups.keys() - catalog.backups.keys():
-            for volume in index_members(array).get(name, ()):
+            for volume in find_served(array, name):
                 volume.filter.set_tracker(None)
         _match_jobs(self.snapshots, catalog.schedules, self._make_snapshot_job)
         _match_jobs(self.backups, catalog.backups, self._make_backup_job)
         jobs: list[_Job[Any]] = [*self.snapshots.values(), *self.backups.values()]
-        members = index_members(array) if jobs else {}
         for job in jobs:
-            job.tick(members.get(job.name, ()))
-        names = _list_names(self._reloader.config) if jobs else set()
-        statuses = (replace(job.status, has_volumes=job.name in names) for job in jobs)
+            job.tick(find_served(array, job.name))
+        statuses = (replace(job.status, has_volumes=bool(array.volumes.groups.select(job.name))) for job in jobs)
         array.remote.schedules = (*statuses, *(self.vault_service.list_statuses() if self.vault_service else ()))
         return array.remote.schedules
 

@@ -35,7 +35,7 @@ from target.backup.transfer import download, explain_damage, temporary_snapshot
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import Pending, check_name
 from target.management.backup.restored_volumes import settle_volumes, show_volumes
-from target.management.backup.scheduler import describe_source, index_members
+from target.management.backup.scheduler import describe_source, find_served
 from target.management.commands.catalog_change import CatalogChange
 from target.management.commands.restore import plan_rollback, restore_snapshot
 from target.management.commands.schedules import connect, explain_no_backup, require_vault
@@ -118,7 +118,8 @@ def _describe(point: RecoveryPoint) -> str:
 async def _add_volumes(
     context: Context, vault: VaultAccess, point: RecoveryPoint, request: PromoteRequest
 ) -> BackupRestoreResult:
-    names = {each: _choose_name(context, point, each, request.new_name) for each in point.volumes}
+    group = _choose_group(context, point, request.new_name)
+    names = {each: _choose_name(context, point, each, request.new_name, group) for each in point.volumes}
     paths = {each: await _choose_file(context, name, each, request.directory) for each, name in names.items()}
     plan = Plan()
     for shape, path in paths.items():
@@ -129,13 +130,13 @@ async def _add_volumes(
         (here,) = await inspect_sites([context], names[shape])
         plan += plan_inherited_hosts(CatalogChange(context, None), names[shape], [here], here)
         if names[shape] != point.name:
-            plan += plan_inherited_backups(context, names[shape], [here])
+            plan += plan_inherited_backups(context, names[shape], [here], group if request.new_name else "")
     await context.present(plan)
     volumes: dict[VolumeShape, SiteVolume] = {}
     try:
         for shape in point.volumes:
             async with context.this_site():
-                volumes[shape] = await _create_hidden(context, point, shape, request)
+                volumes[shape] = await _create_hidden(context, point, shape, request, group)
         await _fill(context, vault, point, names)
         with context.job.protected():
             await show_volumes(list(volumes.values()))
@@ -148,12 +149,12 @@ async def _add_volumes(
 
 
 async def _create_hidden(
-    context: Context, point: RecoveryPoint, shape: VolumeShape, request: PromoteRequest
+    context: Context, point: RecoveryPoint, shape: VolumeShape, request: PromoteRequest, group: str
 ) -> SiteVolume:
     """Add an empty volume. Name and file are checked again, because the plan was made without the lock."""
-    volume = open_volume(context, _choose_name(context, point, shape, request.new_name))
+    volume = open_volume(context, _choose_name(context, point, shape, request.new_name, group))
     path = await _choose_file(context, volume.name, shape, request.directory)
-    settings = VolumeSettings(await choose_local_lun(context, volume.name), shape.size_bytes, shape.block)
+    settings = VolumeSettings(await choose_local_lun(context, volume.name), shape.size_bytes, shape.block, group=group)
     # Without --as, the volume succeeds one that had backups.
     record = VolumeRecord(
         settings, Store(file=str(path)), pending=Pending.RESTORE, needs_backup=request.new_name is None
@@ -171,12 +172,19 @@ async def _fill(context: Context, vault: VaultAccess, point: RecoveryPoint, name
         await report_while(context, volume.flush_and_stamp(should_flush=True), lambda: "flushing the new volumes")
 
 
-def _choose_name(context: Context, point: RecoveryPoint, shape: VolumeShape, new_name: str | None) -> str:
+def _choose_group(context: Context, point: RecoveryPoint, new_name: str | None) -> str:
+    """Return the group of the new volumes, or "" if the point is of a single volume or the name is in use."""
+    group = check_name(new_name or point.name, "--as")
+    is_single = not point.volumes[1:] and group == (new_name or point.volumes[0].name)
+    return "" if is_single or group in context.array.volumes.groups.names else group
+
+
+def _choose_name(context: Context, point: RecoveryPoint, shape: VolumeShape, new_name: str | None, group: str) -> str:
     name = shape.name
     if new_name is not None:
         name = f"{check_name(new_name, '--as')}-{shape.name}" if point.volumes[1:] else new_name
-    config = context.reloader.config
-    taken = {*(each.name for each in config.volumes), *(each.group for each in config.pairs)}
+    groups = context.array.volumes.groups
+    taken = groups.names.difference([group]).union(groups.members)
     if check_name(name, "--as") in taken.union(context.catalog.version.catalog.volumes):
         raise UserError(f"{context.site} already has a volume or group {name}", fix="choose another name with --as")
     return name
@@ -194,9 +202,8 @@ async def _choose_file(context: Context, name: str, shape: VolumeShape, director
 
 
 def _find_volume(context: Context, shape: VolumeShape) -> str | None:
-    config = context.reloader.config
-    name = next((each.volume for each in config.pairs if each.name == shape.name), shape.name)
-    return name if any(each.name == name for each in config.volumes) else None
+    members = context.array.volumes.groups.members.values()
+    return next((each.volume for each in members if each.shared_name == shape.name), None)
 
 
 def _require_volume(context: Context, point: RecoveryPoint, shape: VolumeShape) -> ServedVolume:
@@ -204,7 +211,7 @@ def _require_volume(context: Context, point: RecoveryPoint, shape: VolumeShape) 
     if (name := _find_volume(context, shape)) is None:
         raise UserError(f"{_describe(point)} includes volume {shape.name}, which no longer exists", fix=fix)
     present = describe_source(volume := context.array.volumes.require(name))
-    if volume not in index_members(context.array).get(point.name, ()):
+    if volume not in find_served(context.array, point.name):
         raise UserError(
             f"{_describe(point)} includes a volume {name}, but the present one is not in that group", fix=fix
         )

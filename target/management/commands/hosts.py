@@ -15,6 +15,7 @@ from storage_model.errors import ErrorCode, UserError, suggest_name
 from storage_model.formats import Message
 from storage_model.management.catalog import Account, Catalog, Host, VolumeMapping
 from storage_model.management.command import Request
+from storage_model.management.groups import Groups, Member
 from storage_model.management.hosts import (
     HOST_ADD,
     HOST_LIST,
@@ -33,13 +34,14 @@ from storage_model.management.hosts import (
     expand_short_name,
 )
 from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.rules import Inventory, check_change
 from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.address import peer_address, split_address
 from storage_model.options.secret import make_secret
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
 from target.array.portals import list_portals
-from target.configuration.access import MAX_RULES, check_chap_user, parse_network
+from target.configuration.access import check_chap_user, parse_network
 from target.configuration.config import check_iqn
 from target.configuration.derivation import NOBODY
 from target.events.history import select_events
@@ -56,19 +58,17 @@ MUTUAL_USER = "pairvol"
 _SECRET_BYTES = 12  # 16 characters, the longest secret that Windows accepts
 
 
-class _PairName(Message, frozen=True):
-    name: str
-    group: str
-
-
 class _SiteFacts(Message, frozen=True):
-    """The state of one site. ``paths`` has all of its volumes, and ``pairs`` their pairs by volume name."""
+    """The state of one site. ``paths`` has the volumes that hosts can use."""
 
-    serial: str
+    inventory: Inventory
     paths: HostPaths
-    pairs: dict[str, _PairName]
     rule_count: int
     logged_in: tuple[str, ...]
+
+    @property
+    def serial(self) -> str:
+        return self.inventory.serial
 
     @property
     def volumes(self) -> set[str]:
@@ -110,8 +110,7 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
         for each in known
     )
     paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)
-    pairs = {pair.volume: _PairName(pair.name, pair.group) for pair in config.pairs}
-    return _SiteFacts(config.serial, paths, pairs, len(config.access), logged_in)
+    return _SiteFacts(context.array.remote.inventory, paths, len(config.access), logged_in)
 
 
 @step("host.check", is_read_only=True)
@@ -218,24 +217,30 @@ def _select_volumes(
     context: Context, sites: Sequence[_SiteFacts], volumes: Collection[str], groups: Collection[str] = ()
 ) -> Iterator[VolumeMapping]:
     """Yield the named volumes and their replicas. A name that both sites have means this site's. Raises UserError."""
-    known_groups = {pair.group for site in sites for pair in site.pairs.values()}
-    for group in set(groups) - known_groups:
-        raise UserError(f"--group {group}: no such group{suggest_name(group, known_groups)}")
+    indexes = {site.serial: Groups(site.inventory.members) for site in sites}
     for config in context.reloader.config.volumes:
         if config.name in volumes:
             config.check_not_in_vault()
-    members = [volume for site in sites for volume, pair in site.pairs.items() if pair.group in groups]
-    for name in (*volumes, *members):
+    selected: list[tuple[str, Member]] = []
+    for name in groups:
+        if (serial := next((key for key, each in indexes.items() if name in each.by_name), None)) is None:
+            known = {group for each in indexes.values() for group in each.by_name}
+            raise UserError(f"--group {name}: no such group{suggest_name(name, known)}")
+        selected += ((serial, member) for member in indexes[serial].by_name[name].members)
+    for name in volumes:
         if (site := next((site for site in sites if name in site.volumes), None)) is None:
             known = {volume for site in sites for volume in site.volumes}
             raise UserError(f"--volume {name}: no such volume{suggest_name(name, known)}")
-        yield VolumeMapping(site.serial, name)
-        if (pair := site.pairs.get(name)) is None:
+        selected.append((site.serial, indexes[site.serial].members[name]))
+    for serial, member in selected:
+        yield VolumeMapping(serial, member.volume)
+        if not member.pair:
             continue
         if len(sites) == 1:  # the name of a hand-written replica is unknown, but is usually the same
-            yield VolumeMapping(context.array.sites.peer_serial, name)
+            yield VolumeMapping(context.array.sites.peer_serial, member.volume)
         for other in sites:
-            yield from (VolumeMapping(other.serial, each) for each, its in other.pairs.items() if its.name == pair.name)
+            replicas = (each for each in other.inventory.members if each.pair == member.pair)
+            yield from (VolumeMapping(other.serial, each.volume) for each in replicas)
 
 
 def _merge_settings(context: Context, before: Host | None, name: str, request: HostAddRequest) -> Host:
@@ -286,15 +291,6 @@ def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, 
     return hosts, plan
 
 
-def _check_hosts(catalog: Catalog, added_count: int, sites: Sequence[_SiteFacts]) -> None:
-    """Raise UserError if a site could not load the rules for ``catalog``."""
-    if max(site.rule_count for site in sites) + added_count > MAX_RULES:
-        raise UserError(f"a site can have at most {MAX_RULES} access rules", fix="remove a host first")
-    hosts = catalog.hosts.values()
-    if {host.chap.secret for host in hosts if host.chap} & {host.mutual.secret for host in hosts if host.mutual}:
-        raise UserError("a CHAP secret cannot also be a mutual CHAP secret", fix="give the host another one")
-
-
 def _select_paths(catalog: Catalog, host: Host, site: _SiteFacts) -> HostPaths:
     granted = set(catalog.list_host_volumes(host, site.serial))
     return replace(site.paths, volumes=tuple(each for each in site.paths.volumes if each.name in granted))
@@ -340,7 +336,8 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         shim = _plan_shim(context, name, host, paths)
         bystanders, plan = _keep_bystanders(sites, name)
         hosts = {**bystanders, name: host}
-        _check_hosts(catalog.with_hosts(hosts), len(hosts.keys() - catalog.hosts.keys()), sites)
+        for site in sites:
+            check_change(catalog, site.inventory, catalog.with_hosts(hosts), site.inventory)
         await context.present(await _plan_host(change, sites, name, host) + plan)
         await change.commit_hosts(hosts)
     near = context.array.sites.of(host.near) if host.near else None

@@ -10,10 +10,10 @@ from storage_model.health.report import Health, Level
 from storage_model.management.command import Request
 from storage_model.management.configuration import HEALTH
 from storage_model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
+from storage_model.management.groups import Groups
 from storage_model.nexus import is_full_name
 from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
 from target.array.array import Array
-from target.configuration.config import ArrayConfig
 from target.events.history import MAX_EVENTS, select_events
 from target.management.execution.context import Context, handles, step
 from target.management.services.web.status import report_array
@@ -39,7 +39,9 @@ async def list_events(context: Context, request: EventsRequest) -> EventsResult:
     after = request.after
     local, remote = history.local.list_after(after.local or ""), history.peer_copy.list_after(after.peer or "")
     cursor = Cursor(local[-1].id if local else after.local, remote[-1].id if remote else after.peer)
-    events = select_events([*local, *remote], request.since, _find_related_names(config, request.name))
+    events = select_events(
+        [*local, *remote], request.since, _find_related_names(context.array.volumes.groups, request.name)
+    )
     if request.name and not (
         events or after.local or after.peer or select_events([*local, *remote], 0, {request.name})
     ):
@@ -52,17 +54,15 @@ async def list_events(context: Context, request: EventsRequest) -> EventsResult:
 def _check_name_exists(context: Context, name: str) -> None:
     """Raise UserError unless ``name`` is a volume, pair, group, site or host, which may have events later."""
     config = context.array.config
-    known = {volume.name for volume in config.volumes} | {config.site_name}
-    known |= {each for pair in config.pairs for each in (pair.name, pair.group) if each}
+    known = context.array.volumes.groups.names | {config.site_name}
     known |= set() if context.array.peer is None else {config.peer_site_name}
     if name not in known and not is_full_name(name):
         raise UnknownName(f"no event names {name[:80]}{suggest_name(name[:80], known)}", name)
 
 
-def _find_related_names(config: ArrayConfig, name: str) -> set[str]:
-    """Return ``name`` and, if it is a volume, a pair or a group, the other names of its pairs."""
-    related = (names for pair in config.pairs if name in (names := (pair.name, pair.volume, pair.group)))
-    return {each for names in ((name,), *related) for each in names if each} if name else set()
+def _find_related_names(groups: Groups, name: str) -> set[str]:
+    """Return ``name`` and, if it is a volume, a pair or a group, the other names of its volumes."""
+    return {name}.union(*(each.names for each in groups.select(name))) if name else set()
 
 
 def _count_excess(events: list[Event]) -> int:

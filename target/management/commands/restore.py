@@ -1,13 +1,15 @@
 """The command ``snapshot restore``: its plan, its abort, and the wait for the pairs. [IO]"""
 
 import logging
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, replace
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
+from storage_model.health.report import list_names
 from storage_model.management.command import Request
+from storage_model.management.groups import Groups
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult
 from storage_model.options.sizes import format_bytes
@@ -162,6 +164,7 @@ async def plan_rollback(
     if pairs.controls:
         actions.append(f"split and resync {', '.join(each.replica.identity.name for each in pairs.controls)}")
     losses = [Loss(LossKind.DATA, f"all writes to {names} since {label} are lost{amount}{rescan}")]
+    losses += _list_torn_groups(array.volumes.groups, sizes)
     logged_in = hosts.logged_in + (peer.hosts.logged_in if peer else ())
     if keeps_wwids:
         _require_none(logged_in)
@@ -173,6 +176,15 @@ async def plan_rollback(
         losses.append(Loss(LossKind.HOST_DISK, f"these hosts {effect}: {_format_hosts(users)}"))
     needs = {name: _count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
     return Plan(tuple(actions), tuple(losses), await list_space_needs(context, needs) + (peer.space if peer else ()))
+
+
+def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Loss]:
+    """Yield a loss for each group of which only some volumes return to an earlier state."""
+    for group in groups.by_name.values():
+        others = [name for name in group.volumes if name not in restored]
+        if 0 < len(others) < len(group.members):
+            text = f"group {group.name} is no longer consistent, because the data of {list_names(others)} stays newer"
+            yield Loss(LossKind.DATA, text)
 
 
 def _count_growth(volume: ServedVolume, size: RestoreSize) -> int:

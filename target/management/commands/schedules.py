@@ -32,10 +32,19 @@ from storage_model.management.backup import (
     VaultRequest,
     VaultResult,
 )
-from storage_model.management.catalog import BackupSchedule, Schedule, SnapshotSchedule
+from storage_model.management.catalog import (
+    BACKUP,
+    SCHEDULE,
+    BackupSchedule,
+    Catalog,
+    Schedule,
+    SnapshotSchedule,
+    name_entry,
+)
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.progress import Progress
+from storage_model.management.rules import check_change, list_held
 from storage_model.management.snapshot import SnapshotListRequest
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.options.token import VaultToken
@@ -44,15 +53,13 @@ from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_volumes
 from target.backup.vault import select_expired
 from target.configuration.volumes import check_name
-from target.management.backup.scheduler import BackupJob, VaultPosition, describe_source, index_members, list_members
+from target.management.backup.scheduler import BackupJob, VaultPosition, describe_source, find_served, list_members
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.commands.catalog_change import CatalogChange, changing_catalog
 from target.management.commands.snapshots import list_snapshots, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles, step
-
-MAX_SCHEDULES = 1024
 
 _ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
 
@@ -61,30 +68,37 @@ _ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
 async def schedule_snapshots(context: Context, request: ScheduleRequest) -> ScheduleResult:
     """Add, change or end the snapshot schedule of a volume or group."""
     name, schedule = check_name(request.name, "NAME"), None
+    entry = name_entry(SCHEDULE, name)
     async with changing_catalog(context, needs_peer=False) as change:
         if request.off:
             if request.every is not None or request.keep is not None:
                 raise UserError("--off takes neither --every nor --keep", fix="omit them")
-            await context.present(_plan_schedule_end(context, name, change.catalog.schedules))
+            await context.present(_plan_schedule_end(context, name, change.catalog))
         else:
             old = change.catalog.schedules.get(name)
             schedule = _keep_site(context, name, _parse_schedule(context, request, old), old)
-            _check_can_schedule(context, name, change.catalog.schedules)
+            _check_can_schedule(context, name, change.catalog.schedules, change.catalog.with_schedule(name, schedule))
             await context.present(await _plan_schedule(context, name, schedule, old))
-        await change.commit(lambda catalog: catalog.with_schedule(name, schedule))
+        await change.commit(lambda catalog: catalog.with_schedule(name, schedule), entry)
     return _describe(change, ScheduleKind.SNAPSHOT, name)
 
 
 def _keep_site(context: Context, name: str, new: _ScheduleT, old: _ScheduleT | None) -> _ScheduleT:
     """Return ``old`` if ``new`` only repeats it at the other site. The site matters only for a local volume."""
-    is_replicated = any(each.pair is not None for each in index_members(context.array).get(name, ()))
+    is_replicated = any(each.pair for each in context.array.volumes.groups.select(name))
     return old if old is not None and is_replicated and replace(new, site=old.site) == old else new
 
 
-def _plan_schedule_end(context: Context, name: str, schedules: Mapping[str, Schedule]) -> Plan:
-    if name in schedules:
+def _plan_schedule_end(context: Context, name: str, catalog: Catalog) -> Plan:
+    """Plan to end the schedule of ``name``. Raises UserError if it has none, but is unknown or has scheduled parts."""
+    if name in catalog.schedules:
         return Plan((f"end the snapshot schedule of {name}, and keep its snapshots",))
-    _check_can_schedule(context, name, schedules)  # the name exists, and no other schedule includes it
+    if name_entry(SCHEDULE, name) in catalog.overridden:
+        return Plan((f"accept that the snapshot schedule of {name} has ended",))
+    find_volumes(context.array, name)  # for its advice on an unknown name
+    for member in context.array.volumes.groups.select(name):
+        for other in member.names.intersection(catalog.schedules):
+            raise UserError(f"the schedule of {other} includes volume {member.volume}", fix=f"give {other} instead")
     return Plan()
 
 
@@ -99,30 +113,35 @@ def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSch
 
 
 async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old: SnapshotSchedule | None) -> Plan:
-    if new == old:
+    is_held = name_entry(SCHEDULE, name) in context.catalog.version.catalog.overridden  # this command ends that
+    if new == old and not is_held:
         return Plan()
     listed = await list_snapshots.function(context, SnapshotListRequest(name))
     count = sum((each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value) for each in listed.snapshots)
     loss = Loss(LossKind.SNAPSHOTS, f"all but the newest {new.keep} scheduled snapshots of {name} are deleted")
-    is_reduced = count > new.keep if old is None else new.keep < old.keep and (count > new.keep or listed.notes)
+    is_reduced = bool(old and new.keep < old.keep and (count > new.keep or listed.notes))
+    is_reduced |= (old is None or is_held) and count > new.keep
     action = f"take a snapshot of {name} every {format_interval(new.every_seconds)}, and keep {new.keep}"
     return Plan((action,), (loss,) if is_reduced else ())
 
 
-def _check_can_schedule(context: Context, name: str, schedules: Mapping[str, Schedule]) -> list[ServedVolume]:
-    """Return the volumes of ``name``. Raises UserError unless it can join the ``schedules`` of its kind."""
-    array, peer = context.array, context.array.config.peer_site_name
+def _check_can_schedule(
+    context: Context, name: str, schedules: Mapping[str, Schedule], after: Catalog
+) -> list[ServedVolume]:
+    """Return the volumes of ``name``. Raises UserError unless it can join the ``schedules`` of its kind.
+
+    ``after`` is the catalog with the new schedule.
+    """
+    array = context.array
     find_volumes(array, name)  # for its advice on an unknown name
     members = list_members(array, name)
     members[0].config.check_not_in_vault()
-    is_local_volume = array.peer is not None and members[0].pair is None
-    if is_local_volume and name in schedules and schedules[name].site != array.config.serial:
-        raise UserError(f"a volume {name} at {peer} has this schedule", fix="end that schedule first")
-    if len(schedules.keys() | {name}) > MAX_SCHEDULES:
-        raise UserError(f"there are {MAX_SCHEDULES} schedules, which is the limit", fix="put volumes into groups")
-    for other, volumes in index_members(array).items():
-        if other != name and other in schedules and (shared := [each.name for each in volumes if each in members]):
-            raise UserError(f"the schedule of {other} includes volume {shared[0]}", fix="end that schedule first")
+    is_local = array.peer is not None and all(each.pair is None for each in members)
+    if is_local and name in schedules and schedules[name].site != array.config.serial:
+        problem = f"a volume {name} at {array.config.peer_site_name} has this schedule"
+        raise UserError(problem, fix="end that schedule first")
+    inventory = array.remote.inventory
+    check_change(context.catalog.version.catalog, inventory, after, inventory)
     return members
 
 
@@ -142,7 +161,8 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
     """Start to back up a volume or group, or change the settings of its backup."""
     name, backups = check_name(request.name, "NAME"), context.catalog.version.catalog.backups
     backup, old = _parse_backup(context, request, backups.get(name)), backups.get(name)
-    volumes = ", ".join(describe_source(each).name for each in _check_can_schedule(context, name, backups))
+    members = _check_can_schedule(context, name, backups, context.catalog.version.catalog.with_backup(name, backup))
+    volumes = ", ".join(describe_source(each).name for each in members)
     token, losses = VaultToken.decode(backup.token), list[Loss]()
     if request.token is not None:
         with VaultClient(token) as vault:  # without the locks, because the vault may be slow
@@ -155,12 +175,17 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
             text = f"the recovery points of an earlier {name} from {inventory.last_site} expire as new ones arrive"
             losses.append(Loss(LossKind.SNAPSHOTS, text))
     async with changing_catalog(context, needs_peer=False) as change:
-        _check_can_schedule(context, name, change.catalog.backups)
+        _check_can_schedule(context, name, change.catalog.backups, change.catalog.with_backup(name, backup))
+        entry = name_entry(BACKUP, name)
+        if entry in change.catalog.overridden and entry in list_held(context.array.remote.conflicts):
+            text = f"any recovery points of the other site's {name} expire as new ones arrive"
+            losses.append(Loss(LossKind.SNAPSHOTS, text))
         action = f"back up {volumes} to {backup.vault} every {format_interval(backup.every_seconds)}"
         old = change.catalog.backups.get(name)
         backup = _keep_site(context, name, backup, old)
-        await context.present(Plan() if backup == old else Plan((action,), tuple(losses)))
-        await change.commit(lambda catalog: catalog.with_backup(name, backup))
+        is_unchanged = backup == old and entry not in change.catalog.overridden
+        await context.present(Plan() if is_unchanged else Plan((action,), tuple(losses)))
+        await change.commit(lambda catalog: catalog.with_backup(name, backup), entry)
     return _describe(change, ScheduleKind.BACKUP, name)
 
 
@@ -186,14 +211,18 @@ def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedu
 async def remove_backup(context: Context, request: BackupRequest) -> ScheduleResult:
     """End the backups of a volume or group, or stop expecting them. The recovery points stay."""
     name, service = check_name(request.name, "NAME"), context.scheduler.vault_service
+    entry = name_entry(BACKUP, name)
     async with changing_catalog(context, needs_peer=False) as change:
-        recovered = [each.name for each in index_members(context.array).get(name, ()) if each.config.needs_backup]
+        recovered = [each.name for each in find_served(context.array, name) if each.config.needs_backup]
         if name in change.catalog.backups:
             loss = Loss(
                 LossKind.REDUNDANCY, f"later writes to {name} do not reach {change.catalog.backups[name].vault}"
             )
             await context.present(Plan((f"end the backups of {name}, and keep its recovery points",), (loss,)))
-            await change.commit(lambda catalog: catalog.with_backup(name, None))
+            await change.commit(lambda catalog: catalog.with_backup(name, None), entry)
+        elif entry in change.catalog.overridden:
+            await context.present(Plan((f"accept that the backups of {name} have ended",)))
+            await change.commit(lambda catalog: catalog, entry)
         elif service is not None and name in service.vault.list_points():
             await context.present(Plan((f"expect no further backups of {name}, and keep its recovery points",)))
             await service.vault.retire(name)
@@ -210,9 +239,10 @@ async def remove_backup(context: Context, request: BackupRequest) -> ScheduleRes
 
 def _lacks_backup(context: Context, name: str) -> bool:
     """Return True if ``name`` is a volume or group of a source, and no backup includes any of its volumes."""
-    members = index_members(context.array)
-    backed_up = [each for other in context.catalog.version.catalog.backups for each in members.get(other, ())]
-    return name in members and not any(each in backed_up or each.config.backup for each in members[name])
+    members = find_served(context.array, name)
+    backups = context.catalog.version.catalog.backups
+    backed_up = [each for other in backups for each in find_served(context.array, other)]
+    return bool(members) and not any(each in backed_up or each.config.backup for each in members)
 
 
 @handles(BACKUP_RUN)
@@ -267,11 +297,11 @@ async def _wait_for_point(context: Context, job: BackupJob, overridden: VaultPos
 
 def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> UserError:
     """Return the error that ``name`` has no ``missing`` object, or else that it is backed up with its group."""
-    members, service = index_members(context.array), context.scheduler.vault_service
+    service = context.scheduler.vault_service
     points = {} if service is None else service.vault.list_points()
     volumes = {group: [origin.volume for _, origin in each[-1]] for group, each in points.items()}
     for group in context.catalog.version.catalog.backups:
-        volumes[group] = [each.name for each in members.get(group, ())]
+        volumes[group] = [each.name for each in find_served(context.array, group)]
     for group, names in volumes.items():
         if group != name and name in names:
             return UserError(f"volume {name} is backed up with its group {group}", fix=f"give {group} instead")

@@ -100,8 +100,8 @@ async def report_while(context: Context, work: Awaitable[T], describe: Callable[
 def name_for_peer(array: Array, name: str) -> str:
     """Return the name by which the peer knows ``name``. The volumes of a pair may have different names."""
     volumes = find_volumes(array, name)
-    pair = next((each for each in array.config.pairs if each.volume == name), None)
-    return pair.name if pair is not None and volumes == [name] else name
+    member = array.volumes.groups.members.get(name)
+    return member.shared_name if member is not None and volumes == [name] else name
 
 
 async def execute_at_site(
@@ -253,7 +253,7 @@ async def list_snapshots(context: Context, request: SnapshotListRequest) -> Snap
     """Return the snapshots of both sites. A note replaces those of a peer that does not reply."""
     array, name = context.array, request.name
     here, there = await context.run(_list, request), SnapshotList((), ())
-    paired = {pair.volume for pair in array.config.pairs}
+    paired = {each.volume for each in array.volumes.groups.members.values() if each.pair}
     if array.peer is not None and (name is None or not paired.isdisjoint(find_volumes(array, name))):
         try:
             there = await context.peer.run(_list, SnapshotListRequest(name and name_for_peer(array, name)))

@@ -24,7 +24,7 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import PairvolError, UserError
-from storage_model.health.facts import CatalogProblem, OverriddenValue, name_volume
+from storage_model.health.facts import CatalogProblem, name_volume
 from storage_model.management.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
 from storage_model.management.catalog_version import CatalogVersion, Change
 from storage_model.nexus import ITNexus
@@ -57,13 +57,6 @@ _NO_HOST = ITNexus(ADMIN_INITIATOR_NAME, bytes(6))
 
 _Work = Callable[[], Awaitable[bool | None]]
 """The steps for one subject. The result is True if further steps wait for the pair or the peer. Raises UserError."""
-
-
-def _list_overridden(catalog: Catalog) -> Iterator[OverriddenValue]:
-    commands = {WITNESS: "witness set TOKEN"}
-    for entry, text in catalog.overridden.items():
-        command = commands.get(entry, f"host {'add' if entry in catalog.hosts else 'remove'} {entry}")
-        yield OverriddenValue(entry, text, f"pairvol {command}")
 
 
 def _is_current_p_vol(control: PairControl) -> bool:
@@ -142,7 +135,6 @@ class Reconciler:
             if each not in self._array.remote.catalog_problems:
                 log.warning("%s: a change is not in effect here: %s; retrying", each.subject, each.text)
         self._array.remote.catalog_problems = found
-        self._array.remote.overridden_values = tuple(_list_overridden(self._catalog.version.catalog))
 
     def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
         """Yield the work for the witness and each volume. Leftovers precede new volumes, which may need their LUNs."""
@@ -306,7 +298,7 @@ class Reconciler:
             # The peer has deleted the pair independently, perhaps after a takeover, and has kept the WWID too.
             await self._array.volumes[volume.name].set_wwid(generate_volume_id())
         if is_kept:
-            await volume.detach_pair(pending)
+            await volume.detach_pair(pending, removal.group)
         else:
             await volume.remove(should_erase=removal.should_erase and removal.alone_at in ("", serial))
         return False

@@ -83,6 +83,7 @@ class SharedCatalog:
         self._acknowledged: tuple[RpcConnection, str, Progress] | None = None
         self.version = files.load_catalog()
         self.progress = Progress()
+        array.remote.catalog = self.version.catalog
         self.has_news = array.remote.has_connected
 
     @property
@@ -167,6 +168,7 @@ class SharedCatalog:
         async def save() -> None:
             async with self._saving:
                 self.version = await asyncio.to_thread(store)
+                self._array.remote.catalog = self.version.catalog
             self.has_news.set()
 
         await asyncio.shield(save())  # a cancelled command must not leave a stored version that is not in effect

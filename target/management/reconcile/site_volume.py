@@ -204,6 +204,11 @@ class SiteVolume:
         if self.require().pending is not pending:
             await self._write(replace(self._require_record(), pending=pending))
 
+    async def set_group(self, group: str) -> None:
+        """Put the local volume into ``group``."""
+        record = self._require_record()
+        await self._write(replace(record, settings=replace(record.settings, group=group)))
+
     async def clear_needs_backup(self) -> None:
         await self._write(replace(self._require_record(), needs_backup=False))
 
@@ -258,10 +263,10 @@ class SiteVolume:
                 fix="release the reservation and unregister those hosts first",
             )
 
-    async def detach_pair(self, pending: Pending | None) -> None:
-        """Make the volume a local one, with the mark ``pending``. Its pair must be SMPL."""
+    async def detach_pair(self, pending: Pending | None, group: str) -> None:
+        """Make the volume a local one in ``group``, with the mark ``pending``. Its pair must be SMPL."""
         record = self._require_record()
-        settings = replace(record.settings, mode=Mode.LOCAL, group="", fence="never")
+        settings = replace(record.settings, mode=Mode.LOCAL, group=group, fence="never")
         await self._write(replace(record, settings=settings, origin=None, pending=pending))
         await _delete_file(self._bitmap_path)
 

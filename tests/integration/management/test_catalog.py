@@ -399,7 +399,7 @@ async def test_local_volume_is_replicated_only_without_live_registrants_and_with
 
 async def test_group_cannot_have_the_name_of_a_local_volume_at_the_peer(sites: ManagedSites) -> None:
     await sites.paris.manage("volume add", name="mail", size="1MiB")
-    with pytest.raises(UserError, match="--group mail is the name of a volume outside that group"):
+    with pytest.raises(UserError, match="mail is the name of a group, and of a volume outside that group at paris"):
         await sites.berlin.manage("volume add", name="spool", size="1MiB", mode="active/active", group="mail")
 
 

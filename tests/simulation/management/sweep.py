@@ -2,7 +2,7 @@
 
 import multiprocessing
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from fnmatch import fnmatchcase
@@ -10,10 +10,12 @@ from functools import cache
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory, mkdtemp
+from typing import Any
 
 from tests.simulation.management.cell import CellFailed, Fault, Lab, Outcome
 from tests.simulation.management.invocations import INVOCATIONS, Invocation
 from tests.simulation.management.mutants import apply_mutant
+from tests.simulation.management.world import World
 
 
 class Verdict(StrEnum):
@@ -78,6 +80,11 @@ def judge(name: str, invocation: Invocation, undisturbed: Outcome, outcome: Outc
 def _get_lab(directory: str, verbose: bool) -> Lab:
     """Return the installation of this process."""
     return Lab(Path(mkdtemp(dir=directory)), verbose=verbose)
+
+
+def run_in_lab(directory: str, scenario: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+    """Run ``scenario`` on the installation of this process, which is in ``directory``. Raises CellFailed."""
+    _get_lab(directory, False).run_scenario(scenario)
 
 
 def _sweep_command(job: tuple[Invocation, Selection, str, bool]) -> list[CellResult]:

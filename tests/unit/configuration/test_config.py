@@ -385,8 +385,8 @@ def test_invalid_volume_option_is_rejected(option: str) -> None:
     ("option", "line"),
     [
         ("1MiB,fast", "'fast' is not one of name=NAME, file=PATH, memory, nbd=URI, rbd=POOL/IMAGE, ceph-conf=FILE,"
-         " ceph-user=NAME, block=512|4096, physical=SIZE, write-protected, removable, encrypted, quorum, vendor=TEXT,"
-         " product=TEXT, revision=TEXT, emulate=FILE, max-transfer=SIZE, thin, full"),
+         " ceph-user=NAME, block=512|4096, physical=SIZE, write-protected, removable, encrypted, quorum, group=GROUP,"
+         " vendor=TEXT, product=TEXT, revision=TEXT, emulate=FILE, max-transfer=SIZE, thin, full"),
         ("1MiB,full,full", "full is given twice; omit one of them"),
         ("1MiB,thin,full", "a volume is thin or full, not both; omit one of them"),
         ("block=512", "the size is missing; give it first (such as 1GiB), or name an existing file=PATH"),

@@ -48,6 +48,7 @@ from target.management.commands.volume.facts import (
     probe_data,
     summarize_volume,
 )
+from target.management.commands.volume.grouping import check_rules, list_schedule_losses
 from target.management.execution.context import Context, Wait, require_trusted_link, step
 from target.management.execution.space import list_store_needs, measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
@@ -193,10 +194,6 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
             "--quorum requires two sites; add the second with the pairvol join command that pairvol site token prints,"
             " or omit the option",
         ),
-        (
-            mode is Mode.LOCAL and request.group,
-            "--group requires --active-active or --active-passive; add one",
-        ),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
         (
             request.wwid is not None and request.file is None,
@@ -215,12 +212,20 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
     if mode is not Mode.LOCAL and wanted.online_pairing_obstacle:
         problem = f"volume {request.name} cannot be replicated: it {wanted.online_pairing_obstacle}"
         raise UserError(problem, fix="omit that option, or add it with --local")
-    group = (
-        "" if mode is Mode.LOCAL else check_name(request.name if request.group is None else request.group, "--group")
-    )
+    group = _choose_group(context, request)
     geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
     settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group)
     return replace(settings, fence=request.fence or choose_default_fence(context.reloader.config, settings))
+
+
+def _choose_group(context: Context, request: VolumeAddRequest) -> str:
+    """Return the requested group, or else that of the existing volume, or else the default. Raises UserError."""
+    if request.group is not None:
+        return check_name(request.group, "--group")
+    existing = context.array.volumes.groups.members.get(request.name)
+    if existing is not None and existing.mode is Mode.LOCAL and existing.group:
+        return existing.group
+    return "" if request.mode is Mode.LOCAL else request.name
 
 
 async def _find_size(
@@ -268,15 +273,18 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
     wanted["fence"] = request.fence  # the default changes if a quorum disk joins the group
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
+    is_replicated_now = not volume.has_pair and settings.mode is not Mode.LOCAL
     for key, value in found.items():
-        if wanted[key] in (None, value) or (key in ("mode", "group", "fence") and not volume.has_pair):
+        if wanted[key] in (None, value) or (key in ("mode", "group", "fence") and is_replicated_now):
             continue
         fix = "repeat the original options"
         if key == "size" and settings.size_bytes > volume.settings.size_bytes:
             fix = f"run pairvol volume grow {name} {format_exact_size(settings.size_bytes)}"
         elif key in ("mode", "group", "fence"):
             fix = "change that with pairvol volume set"
-        raise UserError(f"{where} with {key} {value}, not {wanted[key]}", fix=f"{fix}, or choose another name")
+        raise UserError(
+            f"{where} with {key} {value or 'none'}, not {wanted[key]}", fix=f"{fix}, or choose another name"
+        )
 
 
 def _check_wwid_unused(site: InspectedSite, request: VolumeAddRequest) -> None:
@@ -360,29 +368,6 @@ def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str
     return next((lun for lun in own if lun not in taken), new)
 
 
-def check_names(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
-    """Raise UserError unless the volume's name and group are unambiguous, and the group has one mode."""
-    config, group = context.reloader.config, settings.group
-    others = [pair for pair in config.pairs if pair.volume != name]
-    if group and any(pair.name == name for pair in others):
-        raise UserError(f"another volume has a pair named {name}", fix="choose a different name")
-    if group != name and any(pair.group == name for pair in others):
-        raise UserError(f"{name} is the name of a group", fix=f"choose a different name, or use --group {name}")
-    is_volume = any(group in site.facts.volumes_by_lun.values() for site in sites)
-    if group != name and is_volume and not any(pair.group == group == pair.volume for pair in others):
-        raise UserError(f"--group {group} is the name of a volume outside that group", fix="choose another group")
-    if any(pair.group == group and pair.is_stretched is not (settings.mode is Mode.STRETCHED) for pair in others):
-        other = Mode.REPLICATED if settings.mode is Mode.STRETCHED else Mode.STRETCHED
-        raise UserError(f"group {group} consists of {other} volumes", fix=f"use {other.option}, or another --group")
-    catalog = context.catalog.version.catalog
-    for table, command in (
-        (catalog.schedules, f"snapshot schedule {name} --off"),
-        (catalog.backups, f"backup remove {name}"),
-    ):
-        if group != name and name in table and group in table:
-            raise UserError(f"both volume {name} and group {group} have a schedule", fix=f"first run pairvol {command}")
-
-
 async def _add_local(
     context: Context, request: VolumeAddRequest, wanted: VolumeConfig, settings: VolumeSettings
 ) -> VolumeResult:
@@ -403,11 +388,11 @@ async def _add_local(
         else:
             change = CatalogChange(context, None)
             check_not_in_catalog(change, volume.name)
-            check_names(context, [here], volume.name, settings)
             settings = replace(
                 settings,
                 lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
             )
+            check_rules(context, [here], volume.name, settings)
             new, store = await _choose_own_store(context, request, settings)
             exposure = plan_inherited_hosts(change, volume.name, [here], here)
             space = await _plan_filling(here, new.path, settings, 0)
@@ -415,7 +400,7 @@ async def _add_local(
                 _plan_store(here, new, settings)
                 + space
                 + exposure
-                + plan_inherited_backups(context, volume.name, [here])
+                + plan_inherited_backups(context, volume.name, [here], settings.group)
             )
             with context.job.protected():
                 await volume.create(
@@ -464,11 +449,11 @@ async def plan_addition(
         if known is None and sum(volume.has_pair for _, volume in replicas) < 2:
             raise UserError(f"only one site has pair {name} in its configuration", fix="see pairvol health")
         return None
-    check_names(context, sites, name, settings)
     physical = next((volume.settings.physical for _, volume in replicas), settings.physical)
     settings = replace(
         settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical
     )
+    check_rules(context, sites, name, settings)
     plan, stores, with_data = Plan(), dict[str, _NewStore](), list[InspectedSite]()
     replaced, dead_hosts = _find_replaced(replicas), list_dead_hosts(sites, name, replicas)
     plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
@@ -483,6 +468,7 @@ async def plan_addition(
             with_data += [site] if store.has_data else []
         else:
             plan += _plan_adoption(site, volume, name, settings)
+            plan += Plan(losses=tuple(list_schedule_losses(context, name, volume.settings.group, settings.group)))
             if site is not replaced and await site.site.run(probe_data, VolumeRequest(name)):
                 with_data.append(site)
     wwid = None if request is None else request.wwid
@@ -522,7 +508,8 @@ def plan_inherited_hosts(
 def plan_inherited_backups(context: Context, name: str, sites: Sequence[InspectedSite], group: str = "") -> Plan:
     """Return the loss if the volume ``name``, or its ``group``, is new and continues the backup of a removed one."""
     config, backups = context.reloader.config, context.catalog.version.catalog.backups
-    existing = {each.group for each in config.pairs} | ({name} if list_replicas(sites) else set())
+    existing = {each.group for site in sites for each in site.facts.inventory.members}
+    existing |= {name} if list_replicas(sites) else set()
     losses = (
         Loss(LossKind.SNAPSHOTS, f"the recovery points of an earlier {each} expire, because its backup continues")
         for each in sorted({name, group} - existing)
@@ -633,6 +620,7 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
         if addition.own_store is not None:  # paths stay out of the catalog, so the reconciler adopts this store
             await volume.create(entry.settings, addition.own_store, is_hidden=True)
         await _import_wwid(change.context, name, addition.wwid)
+    local_group = "" if volume.config is None else volume.config.group or ""
     is_own_file_new = volume.config is not None and volume.config.pending is Pending.CREATE
     try:
         await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name), HOSTS)
@@ -644,7 +632,7 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
             with suppress(UserError), change.context.job.protected():
                 others = (site for site in entry.adopted_at if site != entry.creation.source)
                 hidden_at = next(others) if entry.creation.should_overwrite else ""
-                undoing = Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at)
+                undoing = Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at, group=local_group)
                 await change.remove_volume(name, replace(entry, removal=undoing))
                 if addition.own_store is not None:
                     await volume.remove(should_erase=is_own_file_new)

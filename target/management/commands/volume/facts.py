@@ -10,11 +10,13 @@ from storage_model.formats import Message
 from storage_model.management.catalog import Mode, VolumeSettings
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind
+from storage_model.management.rules import Inventory
 from storage_model.management.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from target.array.portals import list_portals
+from target.configuration.pairs import describe_member
 from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
@@ -66,13 +68,17 @@ class SiteFacts(Message, frozen=True):
     epoch: int
     """The committed epoch of the pair of that name, which may have been deleted."""
     was_removed: bool
-    volumes_by_lun: dict[int, str]
+    inventory: Inventory
     avoided_luns: tuple[int, ...]
     """The LUNs of exports and of recently removed volumes."""
     known_luns: tuple[int, ...]
     """The LUNs at which hosts may still have a disk, such as an export that has ended."""
     volumes_by_wwid: dict[str, str]
     logged_in: tuple[str, ...]
+
+    @property
+    def volumes_by_lun(self) -> dict[int, str]:
+        return {each.lun: each.volume for each in self.inventory.members}
 
 
 class VolumeRequest(Request, frozen=True):
@@ -96,12 +102,13 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeFacts:
     """Collect the state of a configured volume, without any I/O to it."""
     array, config, own = context.array, context.reloader.config, volume.require()
     unit, pair, control = array.units[own.lun], config.find_pair(own), volume.control
-    mode = Mode.LOCAL if pair is None else Mode.STRETCHED if pair.is_stretched else Mode.REPLICATED
+    member = describe_member(own, pair)
+    fence = "never" if pair is None else pair.fence.name.lower()
     geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.thin, own.quorum
     records = array.snapshots.list_records(volume=own.name)
     snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
     return VolumeFacts(
-        VolumeSettings(*geometry, mode, *(() if pair is None else (pair.group, pair.fence.name.lower()))),
+        VolumeSettings(*geometry, member.mode, member.group, fence),
         location=str(volume.path or own.remote_url or "memory"),
         wwid=unit.identity.linux_wwid,
         urls=tuple(f"iscsi://{portal.address}/{config.iqn}/{own.lun}" for portal in list_portals(array)),
@@ -131,7 +138,7 @@ def summarize_volume(name: str, facts: VolumeFacts) -> VolumeSummary:
         provisioning="thin" if settings.is_thin else "full",
         quorum=settings.is_quorum,
         mode=settings.mode,
-        group=settings.group if facts.has_pair else None,
+        group=settings.group or None,
         fence=settings.fence if facts.has_pair else None,
         lun=settings.lun,
         wwid=facts.wwid,
@@ -151,7 +158,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
         describe_volume(context, volume) if is_known else None,
         epoch=array.metadata.load_pair(volume.name).committed.epoch,
         was_removed=any(record.name == volume.name for record in history),
-        volumes_by_lun={each.lun: each.name for each in config.volumes},
+        inventory=array.remote.inventory,
         avoided_luns=(*(record.lun for record in history), *array.volumes.exports.list_luns()),
         known_luns=tuple(array.server.lun_identities.list_known_luns()),
         volumes_by_wwid={

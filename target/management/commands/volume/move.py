@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.health.group_advice import find_resync_tear
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.stores import VOLUME_REPLACE, ReplaceRequest, ReplaceResult
@@ -257,6 +258,9 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
         losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
     if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:
         losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
+    if control is not None and not status.is_stretched:  # an active/active group moves to the peer as a whole
+        group = [build_pair_status(each) for each in control.group.replicas.values()]
+        losses += filter(None, [find_resync_tear([status], group, status.peer_name)])
     if has_own_data:
         losses.append(Loss(LossKind.DATA, f"the data in {path} is overwritten"))
     if is_intact and status.replication_state is PairState.PAIR:

@@ -44,6 +44,7 @@ from target.management.commands.volume.facts import (
     list_replicas,
     open_volume,
 )
+from target.management.commands.volume.grouping import check_rules, choose_local_group, list_schedule_losses
 from target.management.execution.context import Context, handles, intent, step
 from target.management.execution.space import measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
@@ -105,8 +106,7 @@ def _list_emptied_names(
     """Return the scheduled names, of the volume and its group, that select no volume after its removal."""
     config, catalog = change.context.reloader.config, change.catalog
     names = {each for _, volume in replicas for each in (name, volume.settings.group)}
-    names -= {each.name for each in config.volumes if each.name != name}
-    names -= {each for pair in config.pairs if pair.volume != name for each in (pair.name, pair.group)}
+    names -= change.context.array.volumes.groups.without(name).names
     schedules = (*catalog.schedules.items(), *catalog.backups.items())
     if not any(volume.has_pair for _, volume in replicas):  # the peer may have a volume of the same name
         names -= {key for key, each in schedules if each.site != config.serial}
@@ -286,7 +286,9 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     name = check_name(request.name, "volume name")
     if (config := open_volume(context, name).config) is not None:
         config.check_not_in_vault()
-    async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL) as change:
+    is_local = config is not None and not context.reloader.config.is_paired(config)
+    stays_local = is_local and request.mode is None
+    async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL and not stays_local) as change:
         with suppress(UserError):  # a removal that is stuck is reported below
             await change.wait_for_removal(name)
         before = await inspect_sites(change.sites, name)
@@ -300,7 +302,9 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
         if settings.mode is Mode.LOCAL and not volume.is_paired and _find_reconfiguration(change, name):
             await _abandon_reconfiguration(change, name)
         elif settings.mode is Mode.LOCAL and volume.has_pair:
-            await _stop_replicating(change, before, name)
+            await _stop_replicating(change, before, name, settings)
+        elif settings.mode is Mode.LOCAL and settings != volume.settings:
+            await _regroup_local(change, replicas[0], name, settings)
         elif volume.has_pair and settings != volume.settings:
             await _replicate_again(change, before, name, settings)
         elif settings.mode is not Mode.LOCAL and (addition := await add.plan_addition(change, before, name, settings)):
@@ -317,9 +321,9 @@ def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeS
     mode = request.mode or settings.mode
     add.check_fence(request.fence, mode)
     if mode is Mode.LOCAL:
-        if request.group is not None:
-            raise UserError("--group requires --active-active or --active-passive", fix="add one, or omit --group")
-        return replace(settings, mode=mode, group="", fence="never")
+        default = choose_local_group(context.array.volumes.groups, request.name, settings)
+        group = default if request.group is None else check_name(request.group, "--group")
+        return replace(settings, mode=mode, group=group, fence="never")
     group = check_name(settings.group or request.name if request.group is None else request.group, "--group")
     merged = replace(settings, mode=mode, group=group)
     default = settings.fence if mode is settings.mode else add.choose_default_fence(context.reloader.config, merged)
@@ -336,14 +340,19 @@ def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
         )
 
 
-def _list_schedule_losses(change: CatalogChange, name: str, old_group: str, new_group: str) -> list[Loss]:
-    """Return the schedules that a volume leaves. It keeps those of its own name, unless a group keeps that name."""
-    remains = any(each.group == old_group and each.volume != name for each in change.context.reloader.config.pairs)
-    return [
-        Loss(LossKind.REDUNDANCY, f"the {noun} of {old_group} no longer include volume {name}")
-        for noun, table in (("scheduled snapshots", change.catalog.schedules), ("backups", change.catalog.backups))
-        if old_group in table and old_group != new_group and (remains or old_group != name)
-    ]
+async def _regroup_local(
+    change: CatalogChange, replica: tuple[InspectedSite, VolumeFacts], name: str, settings: VolumeSettings
+) -> None:
+    """Move a local volume to another group, in one write of the site record. Its hosts notice nothing."""
+    context = change.context
+    site, volume = replica
+    check_is_managed(site, volume, name, "set its key group there, and run pairvol config reload")
+    check_rules(context, [site], name, settings)
+    losses = list_schedule_losses(context, name, volume.settings.group, settings.group)
+    plan = Plan((f"put volume {name} into group {settings.group}",), tuple(losses))
+    await context.present(plan + add.plan_inherited_backups(context, name, [site], settings.group))
+    with context.job.protected():
+        await open_volume(context, name).set_group(settings.group)
 
 
 def _find_reconfiguration(change: CatalogChange, name: str) -> Reconfiguration | None:
@@ -367,10 +376,13 @@ async def _abandon_reconfiguration(change: CatalogChange, name: str) -> None:
     await open_volume(context, name).set_pending(None)
 
 
-async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite], name: str) -> None:
+async def _stop_replicating(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> None:
     replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
     (here, own), *others = replicas
     _check_source(here, own, name)
+    check_rules(change.context, [here], name, settings)
     if (earlier := _find_imposed_removal(change.context, name)) is not None and earlier.is_kept_alone:
         raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairvol health")
     control = open_volume(change.context, name).control
@@ -383,7 +395,8 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
     dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (
         Loss(LossKind.REDUNDANCY, f"volume {name} exists only at {here.facts.name}"),
-        *_list_schedule_losses(change, name, own.settings.group, ""),
+        *list_schedule_losses(change.context, name, own.settings.group, settings.group),
+        *add.plan_inherited_backups(change.context, name, [here], settings.group).losses,
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
     plan = Plan((f"make volume {name} a local volume at {here.facts.name}",), losses)
@@ -392,7 +405,8 @@ async def _stop_replicating(change: CatalogChange, sites: Sequence[InspectedSite
         plan += await _plan_removal(site, volume, name)
     await change.context.present(plan + _plan_absent_peer(change, name))
     kept_at = (here.facts.serial,)
-    await _unpair(change, name, replicas, Removal(kept_at, dead_hosts=dead_hosts, source=here.facts.serial))
+    removal = Removal(kept_at, dead_hosts=dead_hosts, source=here.facts.serial, group=settings.group)
+    await _unpair(change, name, replicas, removal)
 
 
 @step("volume.plan-overwriting", is_read_only=True)
@@ -424,14 +438,14 @@ async def _replicate_again(
     _check_source(source, p_vol, name)
     _check_managed(target, s_vol, name)
     await _check_disks(replicas, name)
-    add.check_names(context, sites, name, settings)
+    check_rules(context, sites, name, settings)
     add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     copy = f"the replica of {name} at {target.facts.name}"
     duration = "for a moment" if settings.mode is Mode.STRETCHED else "as long as that is the passive one"
     losses = (
         Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
-        *_list_schedule_losses(change, name, p_vol.settings.group, settings.group),
+        *list_schedule_losses(context, name, p_vol.settings.group, settings.group),
         *add.plan_inherited_backups(context, name, sites, settings.group).losses,
         *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(
