@@ -1,7 +1,6 @@
-"""The declarations of ``reload``, ``config show``, ``site set`` and ``health``."""
+"""The declarations of ``reload``, ``config show`` and ``site set``."""
 
 from storage_model.formats import Message
-from storage_model.health.report import Health
 from storage_model.management.command import CommandSpec, Request
 from storage_model.protocol.management import JsonObject
 
@@ -60,7 +59,6 @@ class StoreSetResult(Message, frozen=True):
 
 RELOAD = CommandSpec("config reload", Request, ReloadResult)
 CONFIG_SHOW = CommandSpec("config show", Request, JsonObject, is_read_only=True)
-HEALTH = CommandSpec("health", Request, Health, is_read_only=True)
 PORTAL_SET = CommandSpec("site set --portal", PortalSetRequest, PortalSetResult)
 WEB_SET = CommandSpec("site set --http", WebSetRequest, WebSetResult)
 STORE_SET = CommandSpec("site set --store", StoreSetRequest, StoreSetResult, local_only=True)

@@ -1,13 +1,17 @@
-"""The management commands with which the CLI plans its commands on pairs, and runs them at the peer."""
+"""The declarations of ``pairvol pair``, ``volume verify`` and ``volume activate``."""
 
-from typing import Literal
+from typing import Annotated, Literal
 
-from storage_model.formats import Message, Uint32
+from msgspec import Meta
+
+from storage_model.formats import Message
 from storage_model.health.facts import QuorumHost
+from storage_model.health.report import VolumeSummary
 from storage_model.management.command import CommandSpec, Request
 from storage_model.pair.states import Side
 
-Action = Literal["swap", "verify"]
+VerifyPhase = Literal["running", "ended", "aborted"]
+WaitState = Literal["in-sync", "protected", "copying", "split", "suspended", "armed"]
 
 
 class UsageRequest(Request, frozen=True):
@@ -32,39 +36,113 @@ class PairUsage(Message, frozen=True):
     peer: dict[str, ReplicaUsage]
 
 
-class PeerStatusRequest(Request, frozen=True):
-    name: str
-
-
-class PeerStatusResult(Message, frozen=True):
-    """The data of REPORT PAIR STATUS."""
-
-    data: bytes
-
-
-class ForwardRequest(Request, frozen=True):
-    """A pair-control command for the peer's replica of the pair ``name``. None of these actions discards data."""
+class PairsRequest(Request, frozen=True):
+    """``name`` selects a volume or a group, and ``single`` the volume instead of its group."""
 
     name: str
-    action: Action
-    expected_epoch: Uint32 = 0
-    group: bool = False
+    single: bool = False
 
 
-class ForwardResult(Message, frozen=True):
-    """The peer's reason for refusing the command, as the sense key and the ASC/ASCQ, or None after a success."""
-
-    sense: tuple[int, int] | None = None
+class SplitRequest(PairsRequest, frozen=True):
+    writable: bool = False
 
 
-class RateRequest(Request, frozen=True):
-    """The copy rate for the peer's replicas of ``pairs``, as text such as "20M"."""
+class ResyncRequest(PairsRequest, frozen=True):
+    source: str | None = None
+    """The site whose data is kept. The default is the primary site."""
+    incomplete: bool = False
+    wait: bool = False
 
-    pairs: tuple[str, ...]
+
+class SwapRequest(PairsRequest, frozen=True):
+    to: str | None = None
+
+
+class TakeoverRequest(PairsRequest, frozen=True):
+    incomplete: bool = False
+    owner: str | None = None
+
+
+class WaitRequest(PairsRequest, frozen=True):
+    state: WaitState = "in-sync"
+    timeout: Annotated[float, Meta(ge=0)] | None = None
+    """The limit in seconds, or None for no limit."""
+
+
+class PairResult(Message, frozen=True):
+    """The selected volumes after the command. ``problem`` says why they have not reached its goal, or is ""."""
+
+    volumes: tuple[VolumeSummary, ...]
+    problem: str = ""
+
+
+class ThrottleRequest(Request, frozen=True):
+    name: str
     rate: str
+    """Bytes per second, such as "20M", or "unlimited"."""
+    single: bool = False
 
 
-PAIR_PEER_RATE = CommandSpec("pair peer-rate", RateRequest, Message)
-PAIR_PEER_STATUS = CommandSpec("pair peer-status", PeerStatusRequest, PeerStatusResult, is_read_only=True)
-PAIR_FORWARD = CommandSpec("pair forward", ForwardRequest, ForwardResult)
+class ThrottleResult(Message, frozen=True):
+    """The limit, of which 0 is unlimited. ``only_site`` is the one site that has it, or None if both have."""
+
+    name: str
+    bytes_per_second: int
+    only_site: str | None
+    volumes: tuple[VolumeSummary, ...]
+
+
+class VerifyRequest(PairsRequest, frozen=True):
+    no_wait: bool = False
+
+
+class ByteRange(Message, frozen=True):
+    offset_bytes: int
+    length_bytes: int
+
+
+class VolumeVerify(Message, frozen=True):
+    """The latest verify of one volume. ``busy_bytes`` were skipped, because hosts kept writing to them."""
+
+    volume: str
+    state: VerifyPhase
+    size_bytes: int
+    compared_bytes: int
+    differing_bytes: int
+    busy_bytes: int
+    mismatches: tuple[ByteRange, ...]
+    """The ranges that this verify and earlier ones have found to differ."""
+    repair: str
+    """The command that repairs them with the data of SITE, or ""."""
+
+    @property
+    def is_equal(self) -> bool:
+        return self.state == "ended" and not self.differing_bytes
+
+
+class VerifyResult(Message, frozen=True):
+    volumes: tuple[VolumeVerify, ...]
+    has_waited: bool
+
+
+class ActivateRequest(Request, frozen=True):
+    volumes: tuple[str, ...]
+    """The names or LUNs of the volumes."""
+
+
+class ActivateResult(Message, frozen=True):
+    """The LUNs and the names of the volumes of which this array is now the active gateway."""
+
+    activated: tuple[int, ...]
+    volumes: tuple[str, ...]
+
+
+PAIR_SPLIT = CommandSpec("pair split", SplitRequest, PairResult)
+PAIR_RESYNC = CommandSpec("pair resync", ResyncRequest, PairResult)
+PAIR_SWAP = CommandSpec("pair swap", SwapRequest, PairResult)
+PAIR_TAKEOVER = CommandSpec("pair takeover", TakeoverRequest, PairResult)
+PAIR_THROTTLE = CommandSpec("pair throttle", ThrottleRequest, ThrottleResult)
+PAIR_WAIT = CommandSpec("pair wait", WaitRequest, PairResult, is_read_only=True)
 PAIR_USAGE = CommandSpec("pair usage", UsageRequest, PairUsage, is_read_only=True)
+VOLUME_VERIFY = CommandSpec("volume verify", VerifyRequest, VerifyResult)
+VOLUME_ACTIVATE = CommandSpec("volume activate", ActivateRequest, ActivateResult)

@@ -142,15 +142,3 @@ VOLUME_SET = CommandSpec("volume set", VolumeSetRequest, VolumeResult)
 VOLUME_GROW = CommandSpec("volume grow", VolumeGrowRequest, VolumeGrowResult)
 VOLUME_REMOVE = CommandSpec("volume remove", VolumeRemoveRequest, VolumeRemoveResult)
 VOLUME_LIST = CommandSpec("volume list", Request, VolumeListResult, is_read_only=True)
-
-
-class VolumeLocateRequest(Request, frozen=True):
-    name: str
-
-
-class VolumeLocation(Message, frozen=True):
-    elsewhere: str = ""
-    """The error for a command at this site, if only the other site has the volume."""
-
-
-VOLUME_LOCATE = CommandSpec("volume locate", VolumeLocateRequest, VolumeLocation, is_read_only=True)

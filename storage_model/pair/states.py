@@ -308,3 +308,12 @@ ROLE_STATES: tuple[RoleState, ...] = (
     *((role, state) for role in (_P, _S) for state in (_COPY, _PAIR, _PSUS, _PSUE)),
 )
 """The nine valid combinations of role and pair state, in the order of the rows of the patent's Figure 4."""
+
+
+VERIFY_REFUSALS = {
+    PairState.SMPL: Refusal.NOT_PAIRED,
+    PairState.COPY: Refusal.COPYING,
+    PairState.PSUS: Refusal.ALREADY_SUSPENDED,
+    PairState.PSUE: Refusal.SUSPENDED_BY_ERROR,
+}
+"""The refusal of a verify request, for each state other than PAIR."""

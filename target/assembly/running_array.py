@@ -28,6 +28,7 @@ DEFERRED_MODULES = (
     "target.management.reconcile.reconciler",
     "target.management.services.api.server",
     "target.management.services.join_service",
+    "target.management.commands.other_site",
     "target.management.commands.table",
     "target.array.served_pair",
     "target.array.snapshots.pairs",

@@ -4,11 +4,11 @@ import argparse
 from collections.abc import Sequence
 from pathlib import PurePath
 
-from initiator_shim.pair_control.exit_codes import USER_ERROR
 from storage_model.errors import ErrorCode, UserError, did_you_mean
 from target.cli.command import Command
 from target.cli.parser import OneLineParser
 from target.cli.table import CCI_NAMES, NOUNS, REPLACEMENTS, WORDS, load_commands
+from target.pair_control.exit_codes import USER_ERROR
 
 _EPILOG = """\
 examples:

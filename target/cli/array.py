@@ -11,7 +11,6 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from functools import partial
 from typing import NamedTuple
 
-from initiator_shim.pair_control.exit_codes import OK, USER_ERROR
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback
 from storage_model.options.secret import Secret, SecretSource, is_env_var_name
@@ -26,6 +25,7 @@ from target.assembly.running_array import RunningArray, running_array
 from target.cli.command import print_error
 from target.configuration.config import ArrayConfig
 from target.configuration.schema import parse_address
+from target.pair_control.exit_codes import OK, USER_ERROR
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import tune_gc, tune_malloc

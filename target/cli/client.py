@@ -10,7 +10,6 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Generic, TypeVar
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_control.exit_codes import OK
 from storage_model.errors import UserError
 from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
 from storage_model.management.plan import Plan
@@ -28,6 +27,7 @@ from target.cli.connection import (
     select_endpoints,
 )
 from target.cli.progress_view import ProgressView
+from target.pair_control.exit_codes import OK
 
 ConnectionT = TypeVar("ConnectionT")
 Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]

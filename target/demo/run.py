@@ -14,7 +14,6 @@ from pathlib import Path
 
 from aiomqtt import MqttError
 
-from initiator_shim.pair_control.exit_codes import INTERRUPTED, OK
 from storage_model.errors import PairvolError
 from target.demo.instructions import print_instructions
 from target.demo.options import Options
@@ -22,6 +21,7 @@ from target.demo.quorum_disk import QuorumDiskScenario
 from target.demo.setup import Setup
 from target.demo.site_loss import run_site_loss
 from target.demo.transcript import CheckFailed, Transcript
+from target.pair_control.exit_codes import INTERRUPTED, OK
 
 _FAILED = 1
 _WATCH_PAUSE_SECONDS = 3.0

@@ -17,8 +17,8 @@ from target.scsi.unit.logical_unit import LogicalUnit
 log = logging.getLogger("pairvol.management")
 
 _PUBLIC_ARGUMENTS = frozenset(
-    """action address addresses endpoints every fence file group keep near new_name point rate site size snapshot
-    volumes""".split()
+    """action address addresses endpoints every fence file group keep near new_name owner point rate site size snapshot
+    source to volumes""".split()
 )
 """The arguments that are logged besides ``name`` and flags. Any other argument may be a secret."""
 _REFUSALS = {(refusal.sense_key, refusal.asc_ascq): refusal for refusal in Refusal}

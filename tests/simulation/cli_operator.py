@@ -5,13 +5,16 @@ import functools
 import re
 import sys
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from unittest.mock import patch
 
 from storage_model.errors import PairvolError
+from storage_model.management.pair import PAIR_RESYNC, PAIR_SPLIT
 from target.cli.arguments import parse_arguments
+from target.cli.portal_command import run_with_cdbs
 from target.cli.table import load_commands
+from target.pair_control.commands import resync, split
 from tests.simulation.arrays import IQN, PORTAL, SimulatedArray
 from tests.simulation.oracle import Oracle
 from tests.simulation.sites import Sites
@@ -23,6 +26,11 @@ load_commands("cci", "pair", "status")  # an import within a run would escape th
 _PRINTING_MODULES = [
     each for name, each in sys.modules.items() if name.startswith(("target.cli.command", "target.cli.client"))
 ]
+_WITH_CDBS = {
+    PAIR_SPLIT.name: run_with_cdbs(PAIR_SPLIT, split, lambda result: ""),
+    PAIR_RESYNC.name: run_with_cdbs(PAIR_RESYNC, resync, lambda result: ""),
+}
+"""The commands that run in the array. These arrays have no management, so the same logic sends CDBs instead."""
 _UNREACHABLE = 242
 _TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
 _PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
@@ -42,7 +50,11 @@ class Reply:
 
 @functools.cache
 def _parse(array: str, command: str) -> argparse.Namespace:
-    return parse_arguments(["--array", f"iscsi://{array}:{PORTAL}/{IQN}", *command.split()], "pairvol")
+    args = parse_arguments(["--array", f"iscsi://{array}:{PORTAL}/{IQN}", *command.split()], "pairvol")
+    if args.verb in _WITH_CDBS:
+        args.command = replace(args.command, run_at_portal=_WITH_CDBS[args.verb])
+        args.command.prepare(args)
+    return args
 
 
 class CliOperator:

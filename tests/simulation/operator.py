@@ -3,16 +3,17 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
-from initiator_shim.pair_control.operations import Reporter, find_pairs, take_over
-from initiator_shim.pair_control.takeover import TakeoverResult
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.cli.scsi_pairs import ScsiPairs
+from target.pair_control.access import Reporter
+from target.pair_control.operations import take_over
+from target.pair_control.takeover import TakeoverResult
 from tests.simulation.arrays import LUNS, PORTAL, SERIALS
 from tests.simulation.clients import Client
 from tests.simulation.journal import Journal
@@ -153,7 +154,8 @@ class Operator:
 
     async def _force(self, array: str, pair: str) -> None:
         """Run ``pairvol pair takeover --force`` on one pair or all, discarding writes that only the peer has."""
-        units = await find_pairs(self._clients[array], _SECONDS)
+        pairs = ScsiPairs(self._clients[array], _SECONDS)
+        units = await pairs.find()
         imaged = [unit for unit in units if unit.status.image is not None]
         if self._random.random() < 0.5:
             units = [unit for unit in units if unit.status.pair_name == pair]
@@ -165,8 +167,8 @@ class Operator:
         for unit in units + imaged if any(unit in imaged for unit in units) else units:  # an image is restored whole
             self._forced[unit.status.pair_name] = array
             self._ledger.forced(unit.status.pair_name, SERIALS[array], incomplete=incomplete)
-        report = Reporter("takeover", partial(self._journal.note, "operator", "is told:"))
-        results = await take_over(self._clients[array], units, _SECONDS, report, force=True, incomplete=incomplete)
+        report = Reporter("takeover", lambda each: self._journal.note("operator", "is told:", each.text))
+        results = await take_over(pairs, units, report, force=True, incomplete=incomplete)
         self._journal.note("operator", "has taken over at", array, results)
         for number in results.values():
             self._journal.outcomes[f"operator TAKEOVER {_RESULTS.get(number, 'refused')}"] += 1

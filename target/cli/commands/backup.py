@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 
-from initiator_shim.pair_control.exit_codes import OK, USER_ERROR
 from storage_model.backup.periods import format_age, format_interval
 from storage_model.backup.protocol import RecoveryPoint
 from storage_model.management.backup import (
@@ -29,6 +28,7 @@ from target.cli.array_view import format_table
 from target.cli.client import array_command
 from target.cli.commands.snapshot import NAME_HELP, add_notes, format_restored_volumes
 from target.cli.connection import SiteRule
+from target.pair_control.exit_codes import OK, USER_ERROR
 
 _ADD_EPILOG = """\
 The first transfer starts at once, and sends all data. Later ones send only the changes. Repeat the command to change a

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import tomli_w
 
-from initiator_shim.pair_control.exit_codes import OK
 from storage_model.management.configuration import CONFIG_SHOW, RELOAD, ReloadResult
 from storage_model.protocol.management import JsonObject
 from target.cli.client import array_command
 from target.cli.command import SURPLUS_WORD, LocalCommand
 from target.cli.connection import SiteRule
+from target.pair_control.exit_codes import OK
 
 
 def _format_reload(result: ReloadResult) -> str:

@@ -5,8 +5,6 @@ import json
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
-from initiator_shim.pair_control.exit_codes import OK
-from initiator_shim.pair_control.hints import general_hint
 from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_fault
 from storage_model.management.plan import Plan
@@ -15,7 +13,11 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.standards.scsi_sense import AscAscq
 from target.cli.client import ClientCommand, print_plan
 from target.cli.connection import SiteRule
-from target.cli.selection import add_json, find_volume
+from target.cli.scsi_pairs import ScsiPairs
+from target.cli.selection import add_json
+from target.pair_control.exit_codes import OK
+from target.pair_control.hints import general_hint
+from target.pair_control.selection import find_volume
 
 _FAULT_EPILOG = """\
 FAULT is EFFECT[,OPTION...], such as fail,on=read,lba=100 or 'hang,on=TEST UNIT READY,times=1'.
@@ -57,7 +59,7 @@ def _encode_faults(args: argparse.Namespace, lun: int = 0) -> bytes:
 
 
 async def _run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
-    unit = await find_volume(session, args.volume, args)
+    unit = await find_volume(ScsiPairs(session, args.timeout_seconds), args.volume)
     if not args.faults:
         return _list_faults(unit, args)
     faults = _encode_faults(args, unit.lun)

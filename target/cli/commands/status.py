@@ -4,20 +4,25 @@ import argparse
 import asyncio
 import json
 import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_control.display import format_owners
-from initiator_shim.pair_control.exit_codes import OK
-from initiator_shim.pair_control.operations import find_pairs
-from initiator_shim.pair_control.progress import CopyProgress, format_copy_details, is_copying_or_verifying
 from storage_model.errors import UserError
+from storage_model.health.report import Health
+from storage_model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from storage_model.protocol.array_report import ArrayReport
+from target.api.client import ApiClient
 from target.cli.array_view import format_array_report
-from target.cli.client import ClientCommand, print_result
+from target.cli.client import ApiCommand, print_result
 from target.cli.connection import SiteRule, parse_seconds
 from target.cli.health_view import format_health, format_status
 from target.cli.live_output import LiveOutput
-from target.cli.selection import add_json, add_name, fetch_health, fetch_report
+from target.cli.progress_view import RateEstimator, format_progress
+from target.cli.scsi_pairs import ScsiPairs
+from target.cli.selection import add_json, add_name
+from target.pair_control.exit_codes import OK
+from target.pair_control.status import report_health, report_status
 
 _MIN_INTERVAL_SECONDS = 0.05
 _HEALTH_EPILOG = """\
@@ -38,8 +43,16 @@ def _add_health_arguments(parser: argparse.ArgumentParser) -> None:
     add_json(parser)
 
 
-async def _run_health(session: IscsiSession, args: argparse.Namespace) -> int:
-    health = await fetch_health(session, args)
+async def _run_health(api: ApiClient, args: argparse.Namespace) -> int:
+    return _print_health(await api.call(HEALTH, HealthRequest(args.name, args.single)), args)
+
+
+async def _run_health_at_portal(session: IscsiSession, args: argparse.Namespace) -> int:
+    pairs = ScsiPairs(session, args.timeout_seconds)
+    return _print_health(await report_health(pairs, HealthRequest(args.name, args.single)), args)
+
+
+def _print_health(health: Health, args: argparse.Namespace) -> int:
     print_result(args, health.as_json(), "\n".join(format_health(health)))
     return health.level.number
 
@@ -60,35 +73,38 @@ def _check_status(args: argparse.Namespace) -> None:
 class _StatusView:
     """The output of ``status``. It keeps the previous sample, from which it computes rates."""
 
-    def __init__(self, session: IscsiSession, args: argparse.Namespace) -> None:
-        self._session, self._args = session, args
-        self._progress = CopyProgress()
+    def __init__(self, args: argparse.Namespace) -> None:
+        self._args = args
+        self._rates = RateEstimator()
         self._report: ArrayReport | None = None
 
-    async def fetch_lines(self) -> list[str]:
+    def format_lines(self, status: Status) -> list[str]:
         args = self._args
-        health, before = await fetch_health(self._session, args), self._report
-        self._report = await fetch_report(self._session, args) if args.verbose else None
         if args.json:
-            document = health.as_json() | ({} if self._report is None else {"array": self._report.as_json()})
-            return [json.dumps(document, indent=None if args.watch else 2)]
-        lines, pairs = format_status(health), {volume.pair for volume in health.volumes if volume.pair}
-        if not (args.verbose or args.watch):
-            return lines
-        found = await find_pairs(self._session, args.timeout_seconds, pairs) if pairs else []
-        units = [unit for unit in found if unit.status.pair_name in pairs]
-        busy = [unit for unit in units if is_copying_or_verifying([unit])]
-        lines += self._progress.format_lines(busy, asyncio.get_running_loop().time())
-        if self._report is not None:
-            lines += ["", *format_array_report(self._report, before), ""]
-            lines += (format_owners(units) + format_copy_details(units)).splitlines()
+            return [json.dumps(status.as_json(), indent=None if args.watch else 2)]
+        lines = format_status(status)
+        for progress in self._rates.add_rates(status.progress, asyncio.get_running_loop().time()):
+            lines.append(format_progress(progress, has_bar=True))
+        if status.array is not None:
+            lines += ["", *format_array_report(status.array, self._report), "", *status.pair_details]
+        self._report = status.array
         return lines
 
 
-async def _run_status(session: IscsiSession, args: argparse.Namespace) -> int:
-    view, output = _StatusView(session, args), LiveOutput(sys.stdout)
+async def _run_status(api: ApiClient, args: argparse.Namespace) -> int:
+    return await _print_status(partial(api.call, STATUS), args)
+
+
+async def _run_status_at_portal(session: IscsiSession, args: argparse.Namespace) -> int:
+    return await _print_status(partial(report_status, ScsiPairs(session, args.timeout_seconds)), args)
+
+
+async def _print_status(fetch: Callable[[StatusRequest], Awaitable[Status]], args: argparse.Namespace) -> int:
+    request = StatusRequest(args.name, args.single, args.verbose, args.watch)
+    view = _StatusView(args)
+    output = LiveOutput(sys.stdout)
     while True:
-        lines = await view.fetch_lines()
+        lines = view.format_lines(await fetch(request))
         if args.watch and not args.json:
             output.show(lines)
         else:
@@ -99,21 +115,23 @@ async def _run_status(session: IscsiSession, args: argparse.Namespace) -> int:
 
 
 COMMANDS = [
-    ClientCommand(
-        "health",
+    ApiCommand(
+        HEALTH.name,
         "report the problems of both sites, and the commands that repair them",
         _run_health,
         _add_health_arguments,
         epilog=_HEALTH_EPILOG,
+        run_at_portal=_run_health_at_portal,
         sites=SiteRule.ANY,
     ),
-    ClientCommand(
-        "status",
+    ApiCommand(
+        STATUS.name,
         "show the sites, the witness, the volumes and their health",
         _run_status,
         _add_status_arguments,
         _check_status,
         epilog=_STATUS_EPILOG,
+        run_at_portal=_run_status_at_portal,
         sites=SiteRule.ANY,
         replaced_options={
             "--follow": "--watch",

@@ -3,13 +3,9 @@
 import argparse
 import os
 
-from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused, send_pair_control
-from initiator_shim.pair_control.exit_codes import NOT_REACHED, OK
-from initiator_shim.pair_control.hints import general_hint
 from storage_model.errors import UserError
 from storage_model.management.catalog import Mode
-from storage_model.management.plan import Plan
+from storage_model.management.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
 from storage_model.management.stores import VOLUME_ACCEPT, VOLUME_REPLACE, AcceptResult, ReplaceRequest, ReplaceResult
 from storage_model.management.volumes import (
     VOLUME_ADD,
@@ -26,15 +22,16 @@ from storage_model.management.volumes import (
     VolumeSetRequest,
 )
 from storage_model.options.sizes import format_bytes
-from storage_model.pair.states import PairState, Refusal
-from storage_model.protocol.pair_cdb import PairControlOut, PairOut
+from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ARMED
 from target.cli.array_view import format_table
-from target.cli.client import ClientCommand, array_command, print_plan, print_result
+from target.cli.client import array_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
-from target.cli.selection import add_json, find_volume
+from target.cli.portal_command import run_with_cdbs
+from target.pair_control.commands import activate
+from target.pair_control.exit_codes import NOT_REACHED, OK
 from target.volumes.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"
@@ -272,28 +269,10 @@ def _format_accepted(result: AcceptResult) -> str:
 
 def _add_activate_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("volumes", nargs="+", metavar="VOLUME", help="names or LUNs of the volumes")
-    add_json(parser)
 
 
-async def _run_activate(session: IscsiSession, args: argparse.Namespace) -> int:
-    units = [await find_volume(session, name, args) for name in args.volumes]
-    for unit in units:
-        try:
-            await send_pair_control(session, unit.lun, PairControlOut(PairOut.ACTIVATE), b"", args.timeout_seconds)
-        except PairRefused as refused:
-            if refused.refusal is Refusal.NOT_CONFIGURED:
-                raise UserError(
-                    f"activate {unit.volume}: not an unpaired Ceph volume",
-                    fix=f"to serve a replicated volume here, run pairvol pair swap {unit.volume}",
-                ) from None
-            raise UserError(f"activate {unit.volume}: {refused}{general_hint(refused.refusal)}") from None
-    lines = (f"volume {unit.volume}: this gateway is now active" for unit in units)
-    print_result(args, {"activated": [unit.lun for unit in units]}, "\n".join(lines))
-    return OK
-
-
-async def _dry_run_activate(session: IscsiSession, args: argparse.Namespace) -> int:
-    return print_plan(args, Plan(tuple(f"make this array the active gateway of {name}" for name in args.volumes)))
+def _format_activated(result: ActivateResult) -> str:
+    return "\n".join(f"volume {name}: this gateway is now active" for name in result.volumes)
 
 
 COMMANDS = [
@@ -343,12 +322,13 @@ COMMANDS = [
         exit_status=lambda result: NOT_REACHED if result.problem else OK,
         sites=SiteRule.CHOSEN,
     ),
-    ClientCommand(
-        "volume activate",
+    array_command(
+        VOLUME_ACTIVATE,
         "make this array the active gateway of Ceph volumes, without stopping host I/O",
-        _run_activate,
+        _format_activated,
         _add_activate_arguments,
-        dry_run=_dry_run_activate,
+        lambda args: ActivateRequest(tuple(args.volumes)),
+        run_at_portal=run_with_cdbs(VOLUME_ACTIVATE, activate, _format_activated),  # for a scratch gateway
         sites=SiteRule.CHOSEN,
     ),
     array_command(VOLUME_REMOVE, "remove a volume, at both sites", _format_removed, _add_remove_arguments),

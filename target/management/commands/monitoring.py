@@ -1,4 +1,4 @@
-"""The commands ``events`` and ``health``, and the tasks that record health changes and the peer's events. [IO]"""
+"""The command ``events``, and the tasks that record health changes and the peer's events. [IO]"""
 
 import asyncio
 import logging
@@ -6,9 +6,8 @@ from contextlib import suppress
 from itertools import count
 
 from storage_model.errors import UnknownName, UserError, suggest_name
-from storage_model.health.report import Health, Level
+from storage_model.health.report import Level
 from storage_model.management.command import Request
-from storage_model.management.configuration import HEALTH
 from storage_model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
 from storage_model.management.groups import Groups
 from storage_model.nexus import is_full_name
@@ -128,9 +127,3 @@ async def read_report(context: Context, request: Request) -> JsonObject:
 async def fetch_peer_report(context: Context) -> JsonObject:
     """Return the peer's volumes and sessions. Raises UserError."""
     return await context.peer.run(read_report, Request())
-
-
-@handles(HEALTH)
-async def report_health(context: Context, request: Request) -> Health:
-    """Return the health of both sites, for an array that has no logical unit to receive REPORT ARRAY."""
-    return context.array.health()

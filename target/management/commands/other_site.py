@@ -4,10 +4,9 @@ from contextlib import suppress
 
 from storage_model.errors import UserError
 from storage_model.management.snapshot import SNAPSHOT_RESTORE
-from storage_model.management.volumes import VOLUME_LOCATE, VolumeLocateRequest, VolumeLocation
 from target.management.commands.snapshots import has_snapshot, name_for_peer
 from target.management.commands.volume.facts import VolumeRequest, inspect_site
-from target.management.execution.context import Context, handles
+from target.management.execution.context import Context
 
 
 async def find_at_peer(
@@ -26,11 +25,3 @@ async def find_at_peer(
             is_local_only = command == SNAPSHOT_RESTORE.name  # its --site is only a safeguard
             return UserError(problem, fix=fix if is_local_only else f"repeat the command with --site {peer}")
     return None
-
-
-@handles(VOLUME_LOCATE)
-async def locate_volume(context: Context, request: VolumeLocateRequest) -> VolumeLocation:
-    """Return whether the peer has a volume that the CLI has not found here."""
-    is_here = any(volume.name == request.name for volume in context.array.config.volumes)
-    error = None if is_here else await find_at_peer(context, request.name)
-    return VolumeLocation("" if error is None else str(error))

@@ -1,130 +1,107 @@
-"""The queries about pairs, and the forwarding of a swap, a verification or a copy rate to the peer. [IO]
+"""The handlers of the commands on pairs, ``health`` and ``status``. Their logic is in ``target.pair_control``. [IO]"""
 
-Otherwise pairs are changed by pair-control CDBs, for which the array needs no confirmation.
-"""
-
+import asyncio
 from contextlib import suppress
-from dataclasses import replace
 
 from storage_model.errors import UserError
-from storage_model.formats import Message
+from storage_model.health.report import Health
 from storage_model.management.pair import (
-    PAIR_FORWARD,
-    PAIR_PEER_RATE,
-    PAIR_PEER_STATUS,
+    PAIR_RESYNC,
+    PAIR_SPLIT,
+    PAIR_SWAP,
+    PAIR_TAKEOVER,
+    PAIR_THROTTLE,
     PAIR_USAGE,
-    ForwardRequest,
-    ForwardResult,
+    PAIR_WAIT,
+    VOLUME_ACTIVATE,
+    VOLUME_VERIFY,
+    ActivateRequest,
+    ActivateResult,
+    PairResult,
     PairUsage,
-    PeerStatusRequest,
-    PeerStatusResult,
-    RateRequest,
-    ReplicaUsage,
+    ResyncRequest,
+    SplitRequest,
+    SwapRequest,
+    TakeoverRequest,
+    ThrottleRequest,
+    ThrottleResult,
     UsageRequest,
+    VerifyRequest,
+    VerifyResult,
+    WaitRequest,
 )
-from storage_model.management.plan import Plan
-from storage_model.options.sizes import parse_copy_rate
-from storage_model.pair.record import PairRefused
-from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairVerb, Side
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
-from storage_model.protocol.pair_status import HostService
-from target.array.quorum_hosts import list_quorum_hosts
-from target.management.execution.context import (
-    Context,
-    handles,
-    is_link_trusted,
-    require_second_site,
-    require_trusted_link,
-    step,
-)
-from target.replication.control.control import PairControl
+from storage_model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
+from target.management.commands.array_pairs import ArrayPairs, gather_usage
+from target.management.execution.context import Context, handles
+from target.pair_control import commands, status
+from target.pair_control.commands import Operator
+from target.pair_control.selection import Selection, find_selected
+
+
+def _make_operator(context: Context, verb: str) -> Operator:
+    return Operator(verb, context.progress, context.present, context.is_forced, context.is_dry_run)
+
+
+@handles(PAIR_SPLIT)
+async def split(context: Context, request: SplitRequest) -> PairResult:
+    return await commands.split(ArrayPairs(context), _make_operator(context, "split"), request)
+
+
+@handles(PAIR_RESYNC)
+async def resync(context: Context, request: ResyncRequest) -> PairResult:
+    return await commands.resync(ArrayPairs(context), _make_operator(context, "resync"), request)
+
+
+@handles(PAIR_SWAP)
+async def swap(context: Context, request: SwapRequest) -> PairResult:
+    return await commands.swap(ArrayPairs(context), _make_operator(context, "swap"), request)
+
+
+@handles(PAIR_TAKEOVER)
+async def take_over(context: Context, request: TakeoverRequest) -> PairResult:
+    return await commands.takeover(ArrayPairs(context), _make_operator(context, "takeover"), request)
+
+
+@handles(PAIR_THROTTLE)
+async def throttle(context: Context, request: ThrottleRequest) -> ThrottleResult:
+    return await commands.throttle(ArrayPairs(context), _make_operator(context, "throttle"), request)
+
+
+@handles(PAIR_WAIT)
+async def wait(context: Context, request: WaitRequest) -> PairResult:
+    return await commands.wait(ArrayPairs(context), _make_operator(context, "wait"), request)
+
+
+@handles(VOLUME_VERIFY)
+async def verify(context: Context, request: VerifyRequest) -> VerifyResult:
+    """Verify the volumes. ``job cancel`` also aborts the comparisons, and not only the wait for them."""
+    pairs = ArrayPairs(context)
+    try:
+        return await commands.verify(pairs, _make_operator(context, "verify"), request)
+    except asyncio.CancelledError:
+        if context.job.cancelled_by is not None:
+            with suppress(UserError):  # a link loss aborts a verify too
+                for unit in await find_selected(pairs, Selection(request.name, request.single)):
+                    await pairs.stop_verify(unit)
+        raise
+
+
+@handles(VOLUME_ACTIVATE)
+async def activate(context: Context, request: ActivateRequest) -> ActivateResult:
+    return await commands.activate(ArrayPairs(context), _make_operator(context, "activate"), request)
+
+
+@handles(HEALTH)
+async def report_health(context: Context, request: HealthRequest) -> Health:
+    return await status.report_health(ArrayPairs(context), request)
+
+
+@handles(STATUS)
+async def report_status(context: Context, request: StatusRequest) -> Status:
+    return await status.report_status(ArrayPairs(context), request)
 
 
 @handles(PAIR_USAGE)
 async def report_usage(context: Context, request: UsageRequest) -> PairUsage:
-    """Return the usage of the pairs at both sites."""
-    at_peer: dict[str, ReplicaUsage] = {}
-    with suppress(UserError):  # a peer that does not respond does not vote for a change either
-        at_peer = await context.peer.run(read_usage, request)
-    return PairUsage(await context.run(read_usage, request), at_peer)
-
-
-@step("pair.usage", is_read_only=True)
-async def read_usage(context: Context, request: UsageRequest) -> dict[str, ReplicaUsage]:
-    """Return the usage of this array's replicas, by pair name. Offline volumes are omitted."""
-    usage = {}
-    for volume in context.array.volumes.values():
-        if (control := volume.control) is not None and (name := control.replica.identity.name) in request.pairs:
-            is_served = control.status().host_service is not HostService.NONE
-            hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ()) - {ADMIN_INITIATOR_NAME}
-            sources = tuple(filter(control.replica.needs_new_wwid, (Side.P_VOL, Side.S_VOL)))
-            is_won_by_claim = control.replica.identity.is_won_by_claim
-            usage[name] = ReplicaUsage(
-                tuple(sorted(hosts)),
-                control.replica.has_unsynced_data,
-                sources,
-                quorum_hosts=list_quorum_hosts(context.array.portal, volume.unit.lun) if is_won_by_claim else (),
-                has_registrations=bool(volume.unit.reservation.persistent.registrations),
-            )
-    return usage
-
-
-@handles(PAIR_PEER_STATUS)
-async def report_peer_status(context: Context, request: PeerStatusRequest) -> PeerStatusResult:
-    """Return the status of the peer's replica."""
-    peer = context.peer
-    if not is_link_trusted(context.array):
-        raise UserError(f"the link to {peer.site} is not authenticated", fix=f"run this command at {peer.site}")
-    return await peer.run(read_status, request)
-
-
-@step("pair.status", is_read_only=True)
-async def read_status(context: Context, request: PeerStatusRequest) -> PeerStatusResult:
-    require_trusted_link(context.array)  # the status names the owner of a quorum disk
-    status, names = _find_control(context, request.name).status(), context.array.sites
-    return PeerStatusResult(replace(status, site=names.site, peer_site=names.peer_site).encode())
-
-
-@handles(PAIR_FORWARD)
-async def forward(context: Context, request: ForwardRequest) -> ForwardResult:
-    """Execute a pair-control command at the peer."""
-    async with context.both_sites() as peer:
-        await context.present(Plan((f"{request.action} {request.name} at {peer.site}",)))
-        return await peer.run(execute_forwarded, request)
-
-
-@step("pair.control")
-async def execute_forwarded(context: Context, request: ForwardRequest) -> ForwardResult:
-    control = _find_control(context, request.name)
-    try:
-        if request.action == "verify":
-            control.verify()
-        else:
-            swap = PairRequest(PairVerb.SWAP_RESYNC, control.serial, request.expected_epoch, group=request.group)
-            await control.request(replace(swap, no_copy=not control.replica.identity.is_stretched))
-    except PairRefused as refused:
-        return ForwardResult((refused.refusal.sense_key, refused.refusal.asc_ascq))
-    return ForwardResult()
-
-
-@handles(PAIR_PEER_RATE)
-async def set_peer_rate(context: Context, request: RateRequest) -> Message:
-    """Set the copy rate of the peer's replicas."""
-    peer = context.peer
-    require_trusted_link(context.array)
-    await context.present(Plan((f"set the copy rate of {', '.join(request.pairs)} at {peer.site}",)))
-    await peer.run(set_rate, request)
-    return Message()
-
-
-@step("pair.rate", needs_lock=False)
-async def set_rate(context: Context, request: RateRequest) -> None:
-    for name in request.pairs:
-        _find_control(context, name).set_copy_rate(parse_copy_rate(request.rate, "RATE"))
-
-
-def _find_control(context: Context, name: str) -> PairControl:
-    if (control := require_second_site(context.array).controls.get(name)) is None:
-        raise UserError(f"volume {name} is offline, or not replicated", fix="see pairvol health")
-    return control
+    """Return the usage of the pairs at both sites, for the plans of ``pairvol cci``."""
+    return await gather_usage(context, request)

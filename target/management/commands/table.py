@@ -4,6 +4,7 @@ from typing import Any, TypeVar
 
 from storage_model.protocol.management import command_path
 from target.management.commands import (
+    array_pairs,
     backup_restore,
     configuration,
     exports,
@@ -12,7 +13,6 @@ from target.management.commands import (
     jobs,
     link,
     monitoring,
-    other_site,
     pairs,
     restore,
     schedules,
@@ -40,7 +40,7 @@ _MODULES = (
     jobs,
     link,
     monitoring,
-    other_site,
+    array_pairs,
     pairs,
     remove,
     move,

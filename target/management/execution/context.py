@@ -167,16 +167,26 @@ class Context:
     def origin_for_peer(self) -> str:
         return f"{self.origin} at {self.site}"
 
+    @property
+    def is_forced(self) -> bool:
+        return self._approval is not None and self._approval.is_forced
+
+    @property
+    def is_dry_run(self) -> bool:
+        return self._approval is not None and self._approval.is_dry_run
+
     def progress(self, progress: Progress | str) -> None:
         """Make ``progress`` the state of the job, and send it to the operator. A text is progress without amounts."""
         progress = Progress(progress) if isinstance(progress, str) else progress
-        if progress != self.job.progress:
+        if progress.is_note:
+            self._send(progress)
+        elif progress != self.job.progress:
             self.job.progress = progress
             self._send(progress)
 
     def note(self, text: str) -> None:
         """Send the operator a warning or a remark, which later progress does not replace."""
-        self._send(Progress(text, is_note=True))
+        self.progress(Progress(text, is_note=True))
 
     async def present(self, plan: Plan) -> None:
         """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.

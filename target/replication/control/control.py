@@ -10,7 +10,7 @@ from typing import Any
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.pair.states import VERIFY_REFUSALS, PairRole, PairVerb, Refusal, Side
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
@@ -46,13 +46,6 @@ _GOOD = ScsiStatus.GOOD
 _ANSWER_TRAFFIC = {FrameType.READ: Traffic.COPY, FrameType.FORWARD: Traffic.PEER_HOSTS}
 """The requests whose answers can carry volume data, and so must be admitted to the link."""
 _MAX_SMALL_ANSWER_BYTES = 511
-_VERIFY_REFUSALS = {
-    PairState.SMPL: Refusal.NOT_PAIRED,
-    PairState.COPY: Refusal.COPYING,
-    PairState.PSUS: Refusal.ALREADY_SUSPENDED,
-    PairState.PSUE: Refusal.SUSPENDED_BY_ERROR,
-}
-"""The refusal of a verify request, for each state other than PAIR."""
 
 
 class Usage(IntFlag):
@@ -369,12 +362,17 @@ class PairControl:
         if replica.role is PairRole.S_VOL:
             raise PairRefused(Refusal.IS_S_VOL, "run the verify at the primary site")
         if not replica.can_verify:
-            raise PairRefused(_VERIFY_REFUSALS[replica.state])
+            raise PairRefused(VERIFY_REFUSALS[replica.state])
         if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
             raise PairRefused(Refusal.BUSY, "a verify is already running")
         task = VerifyTask(replica, self.pair.p_vol)
         self.pair.tasks.add(create_task(task.run()))
         return task.progress
+
+    def stop_verify(self, reason: str) -> None:
+        """Abort the running verify, if there is one. The differences that it has found stay recorded."""
+        if (progress := self.replica.copy.verify_progress) is not None and not progress.is_done:
+            progress.abort_reason = progress.abort_reason or reason
 
     def set_copy_rate(self, bytes_per_second: int) -> None:
         """Give this pair its own copy rate limit; 0 means unlimited."""

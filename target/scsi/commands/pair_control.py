@@ -4,6 +4,8 @@ A rejected request ends with CHECK CONDITION. ``storage_model.pair.states.Refusa
 """
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from enum import Enum
 
@@ -25,6 +27,7 @@ from storage_model.protocol.pair_cdb import (
     encode_pair_names,
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, VolumeError
@@ -59,22 +62,27 @@ async def pair_control_in(context: CommandContext) -> TaskOutcome:
         return context.data_in(report.encode(), allocation_length)
     if action is PairIn.REPORT_PAIR_NAMES:
         return context.data_in(encode_pair_names(_list_pair_names(context)), allocation_length)
-    pair = context.lu.pair
-    stored = None if context.lu.offline is None else context.lu.offline.status
-    status = pair.status() if pair is not None else stored or _unpaired_status(context.lu)
-    names, stale = context.server.sites, min(len(context.lu.stale_nexuses), 0xFFFF)
-    status = replace(status, stale_lun_sessions=stale, site=names.site, peer_site=names.peer_site)
-    return context.data_in(status.encode(), allocation_length)
+    return context.data_in(build_unit_status(context.lu, context.server.sites).encode(), allocation_length)
+
+
+def build_unit_status(lu: LogicalUnit, names: SiteNames) -> PairStatus:
+    """Return the status of a logical unit's pair, which is the stored one while the volume is offline."""
+    stored = None if lu.offline is None else lu.offline.status
+    status = lu.pair.status() if lu.pair is not None else stored or _unpaired_status(lu)
+    stale = min(len(lu.stale_nexuses), 0xFFFF)
+    return replace(status, stale_lun_sessions=stale, site=names.site, peer_site=names.peer_site)
+
+
+def read_pair_names(lu: LogicalUnit) -> tuple[str, str] | None:
+    """Return the names of a logical unit's pair and of its group, or None if it has no pair."""
+    stored = None if lu.offline is None else lu.offline.status
+    pair = stored if lu.pair is None else lu.pair
+    return None if pair is None else (pair.pair_name, pair.group_name)
 
 
 def _list_pair_names(context: CommandContext) -> list[PairName]:
-    names = []
-    for lun, unit in context.server.visible_units(context.task.nexus).items():
-        if (pair := unit.pair) is not None:
-            names.append((lun, pair.pair_name, pair.group_name))
-        elif unit.offline is not None and (stored := unit.offline.status) is not None:
-            names.append((lun, stored.pair_name, stored.group_name))
-    return names
+    units = context.server.visible_units(context.task.nexus)
+    return [(lun, *names) for lun, unit in units.items() if (names := read_pair_names(unit))]
 
 
 async def pair_control_out(context: CommandContext) -> TaskOutcome:
@@ -103,39 +111,69 @@ async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutc
     if command.service_action is PairOut.WITHDRAW:
         await _withdraw(lu, claim)
         return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
-    if lu.pair is None:
-        raise _map_refusal(Refusal.NOT_CONFIGURED)
-    request = _build_request(command, claim, lu.pair.serial)
-    if lu.pair.replicates_reserve and claim is not None:
-        if request.verb is not PairVerb.TAKEOVER:
-            raise _map_refusal(Refusal.NOT_QUORUM)
-        request, claim = replace(request, claim=None), None  # a stretched volume goes to the next RESERVE
-    if request.group or request.verb is PairVerb.TAKEOVER:
-        _check_group_visible(context, lu.pair)
-    hold = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)
-    if hold is _ClaimReservation.CONFLICT:
-        return reservation_conflict(context)
     try:
-        if request.verb is PairVerb.CREATE and PairOption.OVERWRITE not in command.options:
-            await lu.pair.check_overwrite(request, context.task.nexus)
-        await lu.pair.request(request)
+        pair = require_pair(lu)
+        if PairOption.GROUP in command.options or command.service_action is PairOut.TAKEOVER:
+            _check_group_visible(context, pair)
+        if command.service_action is PairOut.CREATE and PairOption.OVERWRITE not in command.options:
+            with _refusing_if_isolated(lu):
+                await pair.check_overwrite(_build_request(command, claim, pair.serial), context.task.nexus)
+        if not await request_change(lu, command, claim):
+            return reservation_conflict(context)
     except PairRefused as refused:
-        taken = request.verb is PairVerb.TAKEOVER and hold is _ClaimReservation.ACQUIRED
-        if claim is not None and taken and lu.reservation.holder is claim:
-            # Release the reservation of a failed TAKEOVER, because no other command would. The identity test spares a
-            # later RESERVE, whose holder is a different object. The reservation of a RESYNC claim represents its host's
-            # RESERVE and is released by WITHDRAW.
-            lu.reservation.drop(claim)
         raise _map_refusal(refused.refusal) from None
-    except VolumeError:
-        if lu.pair is not None and lu.pair.status().is_isolated:
-            raise _map_refusal(Refusal.ISOLATED) from None
-        raise
-    if claim is not None and lu.io_stats is not None:
-        lu.io_stats.claims_won += 1
     # The requester of the change needs no unit attention (SPC-4 5.15.2.7).
     lu.unit_attentions.clear(context.task.nexus, AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED)
     return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
+
+
+def require_pair(lu: LogicalUnit) -> PairCoordinator:
+    """Return the pair of a logical unit. Raises PairRefused if it has none."""
+    if lu.pair is None:
+        raise PairRefused(Refusal.NOT_CONFIGURED)
+    return lu.pair
+
+
+async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexus | None) -> bool:
+    """Change the state of a pair for an authorized sender. Return False if ``claim`` conflicts with a reservation.
+
+    Raises PairRefused, VolumeError, or CheckCondition for an invalid command.
+    """
+    pair = require_pair(lu)
+    request = _build_request(command, claim, pair.serial)
+    if pair.replicates_reserve and claim is not None:
+        if request.verb is not PairVerb.TAKEOVER:
+            raise PairRefused(Refusal.NOT_QUORUM)
+        request = replace(request, claim=None)  # an active/active volume goes to the next RESERVE
+        claim = None
+    hold = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)
+    if hold is _ClaimReservation.CONFLICT:
+        return False
+    with _refusing_if_isolated(lu):
+        try:
+            await pair.request(request)
+        except PairRefused:
+            taken = request.verb is PairVerb.TAKEOVER and hold is _ClaimReservation.ACQUIRED
+            if claim is not None and taken and lu.reservation.holder is claim:
+                # Release the reservation of a failed TAKEOVER, because no other command would. The identity test spares
+                # a later RESERVE, whose holder is a different object. The reservation of a RESYNC claim represents its
+                # host's RESERVE and is released by WITHDRAW.
+                lu.reservation.drop(claim)
+            raise
+    if claim is not None and lu.io_stats is not None:
+        lu.io_stats.claims_won += 1
+    return True
+
+
+@contextmanager
+def _refusing_if_isolated(lu: LogicalUnit) -> Iterator[None]:
+    """Raise PairRefused instead of a VolumeError that the failure of the state directory explains."""
+    try:
+        yield
+    except VolumeError:
+        if lu.pair is not None and lu.pair.status().is_isolated:
+            raise PairRefused(Refusal.ISOLATED) from None
+        raise
 
 
 def _authorize(context: CommandContext, command: PairControlOut) -> PairControlOut:

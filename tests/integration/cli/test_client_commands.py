@@ -177,7 +177,7 @@ async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path
         assert (await cli(a, "pair", "throttle", "data0", "4MiB"))[::2] == (0, "")
         assert (await cli(a, "volume", "verify", "data0", "--no-wait"))[0] == 0
         async with watching(a, "data0") as lines:
-            while "verify running: " not in await anext(lines):
+            while "verifying data0: " not in await anext(lines):
                 pass
         assert (await cli(a, "volume", "verify", "data0"))[:2] == (0, "data0: 16.0 MiB compared, equal\n")
         arrays.a.config.write_text(arrays.a.config.read_text().replace('"64KiB"', '"1MiB"'))

@@ -6,7 +6,6 @@ import re
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -14,8 +13,6 @@ from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from target.cli.connection import call_array
-from target.cli.main import main
 from target.harness.processes import Completed
 from target.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
@@ -198,24 +195,9 @@ async def test_swap_and_verify_run_at_either_site(sites: Sites) -> None:
         status, output, error = await local_cli(sites.at(site).state, "volume", "verify", "db")
         assert (status, output.count("compared, equal")) == (0, 2), error
     await sites.cut()
+    for array in (sites.a, sites.b):
+        await array.until(LOG, PairState.PSUE)
     assert "paris is not connected; see pairvol health" in await sites.refuse("berlin", "swap db --to paris")
-
-
-async def test_interrupted_forwarded_swap_leaves_no_split(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
-    loop = asyncio.get_running_loop()
-
-    async def cut_before_swap(session: Any, spec: Any, request: Any, timeout: float) -> Any:
-        if getattr(request, "action", "") == "swap":
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(sites.cut(), loop))
-        return await call_array(session, spec, request, timeout)
-
-    monkeypatch.setattr("target.cli.peer_pairs.call_array", cut_before_swap)
-    line = "swap db --single --to paris"
-    assert await asyncio.to_thread(main, ["-a", str(sites.a.state), "pair", *line.split()]) == 2
-    assert (await sites.a.status(DB)).state is PairState.PSUE
-    await sites.restore_link()
-    await sites.succeed("berlin", "wait db")
-    assert "the primary site is paris" in await sites.succeed("berlin", line)
 
 
 @pytest.mark.parametrize("adviser", ["verify", "health"])
@@ -302,7 +284,7 @@ async def test_throttle_holds_a_copy_back_and_wait_reports_its_end(sites: Sites)
     status, _, error = await sites.run("berlin", "wait db -t 0.3")
     assert status == 1 and "timed out after 0.3 s; db is copying" in error and not waiting.done()
     await sites.succeed("berlin", "throttle db unlimited")
-    assert [volume["state"] for volume in (await waiting).json()] == 2 * ["in sync"] and sites.equal(DB)
+    assert [volume["state"] for volume in (await waiting).json()["volumes"]] == 2 * ["in sync"] and sites.equal(DB)
 
 
 async def test_throttle_that_does_not_reach_the_primary_says_so(sites: Sites) -> None:

@@ -13,9 +13,8 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
-from storage_model.management.pair import PAIR_FORWARD, PAIR_PEER_RATE, PAIR_PEER_STATUS, PAIR_USAGE
+from storage_model.management.pair import PAIR_USAGE
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from storage_model.management.volumes import VOLUME_LOCATE
 from storage_model.protocol.management import JsonObject
 from target.cli.table import load_commands
 from target.management.commands.table import COMMANDS
@@ -115,5 +114,5 @@ async def test_changing_command_cannot_complete_without_a_plan(bench: Bench, nam
 
 
 def test_cli_has_every_command_of_the_array() -> None:
-    internal = {PAIR_FORWARD.name, PAIR_PEER_RATE.name, PAIR_PEER_STATUS.name, PAIR_USAGE.name, VOLUME_LOCATE.name}
+    internal = {PAIR_USAGE.name}
     assert {" ".join(name.split()[:2]) for name in COMMANDS} - internal <= {command.name for command in load_commands()}

@@ -10,7 +10,6 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import PairRefused
-from initiator_shim.pair_control.takeover import TakeoverResult
 from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -18,6 +17,7 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.faults.proxy import CutMode
 from target.harness.waiting import wait_until
+from target.pair_control.takeover import TakeoverResult
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from initiator_shim.pair_control.takeover import TakeoverResult
 from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import EtcdProcess, WitnessProcess
 from storage_model.pair.states import Arbiter
@@ -18,6 +17,7 @@ from target.configuration.witness import WitnessConfig
 from target.faults.proxy import CutMode
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
+from target.pair_control.takeover import TakeoverResult
 from target.replication.witness.registers import Endpoint, NoWitness
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays

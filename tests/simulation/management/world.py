@@ -22,7 +22,6 @@ from unittest.mock import patch
 import target.array.array
 import target.array.reload
 import target.iscsi.portal
-from initiator_shim.pair_control.exit_codes import USER_ERROR
 from storage_model.errors import PairvolError
 from storage_model.process.locations import ADMIN_SOCKET, ISCSI_SOCKET
 from target.array.array import Array
@@ -36,6 +35,7 @@ from target.management.services.api import server as api_server
 from target.management.services.api.server import ApiServer
 from target.management.services.join_service import JoinService
 from target.network.listener import Client
+from target.pair_control.exit_codes import USER_ERROR
 from target.replication.link import transport as link_transport
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads

@@ -29,7 +29,6 @@ from target.cli.table import NOUNS, REPLACEMENTS, WORDS, load_commands
         ("status --follow", "--follow: use --watch"),
         ("pair resync db --good p", "--good p: use --from SITE"),
         ("pair split db -rw", "-rw: use --writable"),
-        ("pair swap db --force", "--force: use pairvol pair takeover"),
         ("pair takeover db --force --yes-i-know db", ": use --force alone"),
         ("pair resync db --form berlin", "did you mean --from?"),
         ("pair resync db --incomplete", "--incomplete requires --from SITE; add --from"),

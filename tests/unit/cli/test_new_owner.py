@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from initiator_shim.pair_control.new_owner import resolve_owner
 from storage_model.errors import UserError
 from storage_model.health.facts import QuorumHost
 from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.protocol.pair_status import StatusFlag
+from target.pair_control.new_owner import resolve_owner
 from tests.support.health import P_VOL
 
 DISCONNECTED = replace(P_VOL, flags=StatusFlag.QUORUM | StatusFlag.CONFIGURED)

@@ -7,9 +7,6 @@ import pytest
 
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.pair_client import PairRefused
-from initiator_shim.pair_control.display import PairUnit, select_by_name
-from initiator_shim.pair_control.operations import Reporter, change_pairs, find_pairs, take_over
-from initiator_shim.pair_control.pair_plans import plan_change
 from storage_model.errors import UserError
 from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -26,7 +23,12 @@ from storage_model.standards.scsi_pages import report_luns
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from target.cli.commands.pair import build_resync
+from target.cli.scsi_pairs import ScsiPairs
+from target.pair_control.access import Reporter
+from target.pair_control.commands import build_resync
+from target.pair_control.display import PairUnit, select_by_name
+from target.pair_control.operations import change_pairs, take_over
+from target.pair_control.pair_plans import plan_change
 from tests.support.health import P_VOL
 
 FORCED = PairControlOut(PairOut.DELETE, PairOption.FORCE)
@@ -61,7 +63,8 @@ async def run_delete(
     array: FakeArray, units: list[PairUnit], command: PairControlOut = FORCED
 ) -> tuple[int, list[str]]:
     lines: list[str] = []
-    return await change_pairs(array, units, command, 5.0, Reporter("delete", lines.append, is_cci=True)), lines
+    report = Reporter("delete", lambda note: lines.append(note.text))
+    return await change_pairs(ScsiPairs(array, 5.0), units, command, report), lines
 
 
 async def test_group_that_is_partly_connected_is_deleted_one_by_one() -> None:
@@ -119,7 +122,8 @@ async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag
     ]
     lines: list[str] = []
     resync = PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)
-    await change_pairs(FakeArray({0: Refusal.STALE}), units, resync, 5.0, Reporter("resync", lines.append, is_cci=True))
+    report = Reporter("resync", lambda note: lines.append(note.text))
+    await change_pairs(ScsiPairs(FakeArray({0: Refusal.STALE}), 5.0), units, resync, report)
     assert lines[0].endswith(advice)
 
 
@@ -135,7 +139,7 @@ async def test_pair_that_a_group_takeover_has_left_is_taken_over_alone(
     async def wait_for_restore() -> None:
         sent_before_wait.append(len(array.commands))
 
-    assert await take_over(array, units, 5.0, report, force=True, wait_for_restore=wait_for_restore) == {
+    assert await take_over(ScsiPairs(array, 5.0), units, report, force=True, wait_for_restore=wait_for_restore) == {
         "db": 2,
         "joining": exit_status,
     }
@@ -176,9 +180,9 @@ class ManyPairs:
 @pytest.mark.parametrize(("name", "luns"), [("data7", [7]), ("g3", [6, 7]), ("g0", [0, 1, 998, 999])])
 async def test_only_the_named_pairs_are_queried(name: str, luns: list[int]) -> None:
     array = ManyPairs()
-    selected = select_by_name(await find_pairs(array, 5.0, [name]), name)
+    selected = select_by_name(await ScsiPairs(array, 5.0).find([name]), name)
     assert array.queried == luns
-    assert selected == select_by_name(await find_pairs(array, 5.0), name)
+    assert selected == select_by_name(await ScsiPairs(array, 5.0).find(), name)
 
 
 def test_resync_is_a_loss_if_its_target_has_not_reported_its_writes() -> None:

@@ -10,7 +10,21 @@ from dataclasses import replace
 
 import pytest
 
-from initiator_shim.pair_control.display import (
+from storage_model.errors import UserError
+from storage_model.nexus import ITNexus
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState, mark_shared_names
+from target.cli.arguments import parse_arguments
+from target.cli.client import ConnectedCommand
+from target.cli.commands.cci.pairs import build_pair_command
+from target.cli.commands.pair import format_verify
+from target.cli.connection import select_array
+from target.cli.main import main
+from target.cli.progress_view import format_progress
+from target.cli.table import load_commands
+from target.pair_control.display import (
     PairUnit,
     as_json,
     format_owners,
@@ -21,15 +35,16 @@ from initiator_shim.pair_control.display import (
     select_by_name,
     select_group,
 )
-from initiator_shim.pair_control.exit_codes import refusal_exit_code, volchk_exit_code
-from initiator_shim.pair_control.hints import refusal_hint
-from initiator_shim.pair_control.operations import verify_outcome
-from initiator_shim.pair_control.progress import (
-    CopyProgress,
+from target.pair_control.exit_codes import refusal_exit_code, volchk_exit_code
+from target.pair_control.hints import refusal_hint
+from target.pair_control.operations import summarize_verify
+from target.pair_control.progress import (
     format_copy_details,
     is_copying_or_verifying,
+    list_progress,
 )
-from initiator_shim.pair_control.takeover import (
+from target.pair_control.steps import parse_owner
+from target.pair_control.takeover import (
     TakeoverImpossible,
     TakeoverMethod,
     TakeoverPlan,
@@ -38,19 +53,6 @@ from initiator_shim.pair_control.takeover import (
     plan_takeover,
     takeover_exit_code,
 )
-from storage_model.errors import UserError
-from storage_model.nexus import ITNexus
-from storage_model.pair.protection import Protection
-from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
-from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState, mark_shared_names
-from target.cli.arguments import parse_arguments
-from target.cli.client import ConnectedCommand
-from target.cli.commands.cci.pairs import build_pair_command
-from target.cli.connection import select_array
-from target.cli.main import main
-from target.cli.pair_steps import parse_owner
-from target.cli.table import load_commands
 from tests.support.health import LINKED, P_VOL, health_text, suggested_commands
 
 OWNER = ITNexus("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"))
@@ -514,19 +516,16 @@ VERIFIED = replace(
 def test_copy_and_verify_progress_is_shown() -> None:
     units = [PairUnit(1, status) for status in (RUNNING, VERIFIED, P_VOL)]
     assert format_copy_details(units).splitlines() == [
-        "quorum0: copy_rate 20.0 MiB/s; verify running: 25 % compared, 64.0 KiB in regions that differ, 1.0 MiB/s,"
-        " 12 s remaining",
+        "quorum0: copy_rate 20.0 MiB/s; verify running: 25 % compared, 64.0 KiB in regions that differ",
         "quorum0: copy_rate 20.0 MiB/s; verify ended: 93 % compared, 64.0 KiB in regions that differ, 1.0 MiB busy",
         "quorum0: copy_rate unlimited",
     ]
     copy = replace(P_VOL, state=PairState.COPY, differing_bytes=8 << 20, bytes_per_second=2 << 20)
-    assert (
-        format_copy_details([PairUnit(1, copy)])
-        == "quorum0: copy_rate unlimited; 8.0 MiB to copy, 2.0 MiB/s, 4 s remaining\n"
-    )
-    assert CopyProgress().format_lines([PairUnit(1, copy)], 0.0)[0].endswith("8.0 MiB left, 2.0 MiB/s, 4 s remaining")
-    line = CopyProgress().format_lines(units[:1], 0.0)[0]
-    assert line.endswith("verify running: 25 % compared, 64.0 KiB in regions that differ, 1.0 MiB/s, 12 s remaining")
+    assert format_copy_details([PairUnit(1, copy)]) == "quorum0: copy_rate unlimited; 8.0 MiB to copy\n"
+    assert list(map(format_progress, list_progress([copy, RUNNING, VERIFIED]))) == [
+        "copying quorum: 50%, 8.0 MiB of 16.0 MiB, 2.0 MiB/s, 4 s remaining",
+        "verifying quorum: 25%, 4.0 MiB of 16.0 MiB, 1.0 MiB/s, 12 s remaining",
+    ]
     assert [is_copying_or_verifying([unit]) for unit in units] == [True, False, False]
 
 
@@ -542,11 +541,14 @@ def test_copy_and_verify_progress_is_in_the_json_output() -> None:
 
 def test_verify_result_maps_to_exit_code_and_message() -> None:
     equal = replace(VERIFIED, verified_bytes=16 << 20, verify_differing_bytes=0, verify_busy_bytes=0)
-    assert verify_outcome(equal) == (0, "quorum0: 16.0 MiB compared, equal")
-    number, text = verify_outcome(VERIFIED)
-    assert number == 225 and "64.0 KiB in regions that differ, 1.0 MiB skipped (being written)" in text
+    assert summarize_verify(equal).is_equal
+    assert format_verify(summarize_verify(equal)) == "quorum: 16.0 MiB compared, equal"
+    differing = summarize_verify(VERIFIED)
+    assert not differing.is_equal
+    assert "64.0 KiB in regions that differ, 1.0 MiB skipped (being written)" in format_verify(differing)
     for state in (VerifyState.ABORTED, VerifyState.NONE):  # NONE: the array restarted during the verify
-        assert verify_outcome(replace(VERIFIED, verify=state))[0] == 228
+        aborted = summarize_verify(replace(equal, verify=state))
+        assert not aborted.is_equal and "verify aborted" in format_verify(aborted)
 
 
 def test_every_flag_has_help() -> None:

@@ -1,38 +1,60 @@
-"""The progress lines of ``pairvol status --watch`` and ``--wait``."""
+"""The text of progress, and its display on a terminal."""
 
+import io
+import sys
 from dataclasses import replace
 
-from initiator_shim.pair_control.display import PairUnit
-from initiator_shim.pair_control.progress import CopyProgress
+import pytest
+
+from storage_model.management.progress import Progress
 from storage_model.options.sizes import format_bytes
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.states import PairState
 from target.cli.live_output import fit_to_terminal, redraw
+from target.cli.progress_view import ProgressView, RateEstimator, format_progress
+from target.pair_control.progress import measure_progress
 from tests.support.health import P_VOL
 
-UNPAIRED = replace(P_VOL, role=PairRole.SMPL, state=PairState.SMPL)
+COPY = replace(P_VOL, state=PairState.COPY, size_bytes=16 << 20, differing_bytes=8 << 20)
 
 
 def test_copy_progress_shows_bar_rate_and_remaining_time() -> None:
-    copy = replace(P_VOL, state=PairState.COPY, copy_percent=50, differing_bytes=8 << 20)
-    progress = CopyProgress()
-    assert progress.format_lines([PairUnit(1, copy)], 10.0) == [
-        "quorum: copying, 50% [##########..........] 8.0 MiB left"
-    ]
-    copy = replace(copy, copy_percent=75, differing_bytes=4 << 20)
-    assert progress.format_lines([PairUnit(1, copy)], 14.0) == [
-        "quorum: copying, 75% [###############.....] 4.0 MiB left, 1.0 MiB/s, 4 s remaining"
-    ]
-    assert progress.format_lines([PairUnit(1, P_VOL)], 15.0) == ["quorum: armed"]
-    assert progress.format_lines([PairUnit(1, UNPAIRED)], 16.0) == ["quorum: not paired"]
+    rates = RateEstimator()
+
+    def format_at(now: float, differing_bytes: int) -> str:
+        (progress,) = rates.add_rates([measure_progress([replace(COPY, differing_bytes=differing_bytes)])], now)
+        return format_progress(progress, has_bar=True)
+
+    assert format_at(10.0, 8 << 20) == "copying quorum: [##########..........] 50%, 8.0 MiB of 16.0 MiB"
+    assert format_at(14.0, 4 << 20) == (
+        "copying quorum: [###############.....] 75%, 12.0 MiB of 16.0 MiB, 1.0 MiB/s, 4 s remaining"
+    )
+    assert format_at(15.0, 0) == "copying quorum: [####################] 100%, 16.0 MiB of 16.0 MiB"
+
+
+def test_progress_of_a_group_is_the_sum_of_its_copies() -> None:
+    group = [COPY, replace(COPY, volume_name="db"), P_VOL]
+    assert measure_progress(group) == Progress("copying quorum, db", 16 << 20, 32 << 20)
+    assert measure_progress([replace(COPY, is_progress_known=False)]) == Progress("copying quorum")
+    assert measure_progress([P_VOL]) == Progress("quorum is armed")
+
+
+async def test_terminal_erases_progress_but_no_note(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Terminal(io.StringIO):
+        def isatty(self) -> bool:
+            return True
+
+    terminal = Terminal()
+    monkeypatch.setattr(sys, "stderr", terminal)
+    view = ProgressView()
+    for progress in (Progress("one"), Progress("warning", is_note=True), Progress("two")):
+        view.show(progress)
+    view.close()
+    erase = redraw([], 1)
+    assert terminal.getvalue() == f"{redraw(['one'], 0)}{erase}pairvol: warning\n{redraw(['two'], 0)}{erase}"
+
+
+def test_live_output_fits_the_terminal() -> None:
     assert fit_to_terminal(["abcdef", "b"], 4, 3) == ["abc", "b"]
     assert fit_to_terminal(["a", "b", "c"], 80, 3) == ["a", "(3 lines)"]
     assert redraw(["a", "b"], 2) == "\x1b[2A\r\x1b[Ja\nb\n"
     assert [format_bytes(n) for n in (0, 1536, 1 << 50)] == ["0 B", "1.5 KiB", "1024.0 TiB"]
-
-
-def test_copy_progress_omits_the_rate_once_nothing_is_left() -> None:
-    copy = replace(P_VOL, state=PairState.COPY, copy_percent=50, differing_bytes=8 << 20)
-    progress = CopyProgress()
-    progress.format_lines([PairUnit(1, copy)], 10.0)
-    done = replace(copy, copy_percent=100, differing_bytes=0)
-    assert progress.format_lines([PairUnit(1, done)], 11.0) == ["quorum: copying, 100%"]

@@ -13,18 +13,16 @@ from storage_model.site_names import SiteNames
 ROOT = Path(__file__).parents[3]
 UNNAMED_REFERENCE = re.compile(r"\bthe peer\b|\barray (%s|\{)")
 PACKAGES_WITH_NAMES = (
-    "initiator_shim/pairvol",
     "storage_model/health",
     "storage_model/pair",
     "target/array",
     "target/events",
     "target/management",
+    "target/pair_control",
     "target/replication",
 )
 EXEMPT_FILES = {
-    "initiator_shim/pair_control/commands/pairs.py": "help texts",
-    "initiator_shim/pair_control/commands/takeover.py": "help texts, and a prompt before the connection to an array",
-    "initiator_shim/pair_control/commands/volumes.py": "help texts",
+    "target/pair_control/hints.py": "the hint for a command that concerns no pair",
     "storage_model/pair/timeouts.py": "the rules between the timeouts",
     "target/replication/control/messages.py": "protocol errors, which the link logs with the name",
     "target/replication/link/rpc.py": "replies, which the caller reads as being about its peer",

@@ -5,26 +5,6 @@ import json
 from dataclasses import replace
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_control.cci import format_cli_table
-from initiator_shim.pair_control.display import (
-    PairUnit,
-    as_json,
-    format_owners,
-    format_pair_table,
-    format_role_and_state,
-    format_table_notes,
-)
-from initiator_shim.pair_control.exit_codes import EX_INVSTP, OK
-from initiator_shim.pair_control.operations import (
-    Reporter,
-    change_pairs,
-    check_change,
-    check_copy_finished,
-    find_pairs,
-    list_dropped_reservations,
-    select_changed,
-)
-from initiator_shim.pair_control.progress import format_copy_details, is_copying_or_verifying
 from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.pair.states import FenceLevel
@@ -33,19 +13,42 @@ from target.cli.client import ClientCommand, print_plan
 from target.cli.command import print_error
 from target.cli.connection import SiteRule, open_session
 from target.cli.health_view import format_findings
-from target.cli.pair_steps import check_can_become_writable, follow_progress, plan_changes
+from target.cli.progress_view import ProgressView, format_progress
+from target.cli.scsi_pairs import ScsiPairs
 from target.cli.selection import (
+    SessionPairs,
     add_cci_selection,
     add_json,
     add_peer,
     check_optional_selection,
-    fetch_health,
-    fetch_problems,
-    find_selected,
-    find_shown,
     listing_pairs,
-    refresh_status,
+    parse_selection,
     selected_name,
+)
+from target.pair_control.access import PairAccess, Reporter, refresh_status
+from target.pair_control.cci import format_cli_table
+from target.pair_control.display import (
+    PairUnit,
+    as_json,
+    format_owners,
+    format_pair_table,
+    format_role_and_state,
+    format_table_notes,
+)
+from target.pair_control.exit_codes import EX_INVSTP, OK
+from target.pair_control.operations import (
+    change_pairs,
+    check_change,
+    check_copy_finished,
+    list_dropped_reservations,
+    select_changed,
+)
+from target.pair_control.progress import format_copy_details, is_copying_or_verifying, list_progress
+from target.pair_control.selection import fetch_problems, select_health
+from target.pair_control.steps import (
+    check_can_become_writable,
+    follow_progress,
+    plan_changes,
 )
 
 _CHANGE_EPILOG = """\
@@ -85,7 +88,8 @@ def _add_display_arguments(parser: argparse.ArgumentParser) -> None:
 
 async def _display_pairs(session: IscsiSession, args: argparse.Namespace) -> int:
     """Print the selected pairs, or all pairs, as a table or as JSON."""
-    units = await find_shown(session, args)
+    pairs = SessionPairs(session, args)
+    units = await pairs.find_selected()
     if args.peer:
         units = await _add_peer_status(units, args)
     if args.json:
@@ -94,16 +98,19 @@ async def _display_pairs(session: IscsiSession, args: argparse.Namespace) -> int
         print(format_cli_table(units, args.columns, local=args.local), end="")
     else:
         notes = format_table_notes(units, peer_asked=bool(args.peer))
-        notes += format_findings(await fetch_health(session, args))
+        health = (await pairs.report_array()).health
+        notes += format_findings(await select_health(pairs, health, parse_selection(args)))
         print(format_pair_table(units) + "".join(f"{line}\n" for line in notes), end="")
         if args.verbose:
             print(format_owners(units) + format_copy_details(units), end="")
+            for progress in list_progress(unit.status for unit in units):
+                print(format_progress(progress))
     return OK
 
 
 async def _add_peer_status(units: list[PairUnit], args: argparse.Namespace) -> list[PairUnit]:
     async with open_session(args.peer, "--peer", args) as session:
-        at_peer = await find_pairs(session, args.timeout_seconds, {unit.status.pair_name for unit in units})
+        at_peer = await ScsiPairs(session, args.timeout_seconds).find({unit.status.pair_name for unit in units})
     peer_statuses = {unit.status.pair_name: unit.status for unit in at_peer}
     return [replace(unit, peer=peer_statuses.get(unit.status.pair_name)) for unit in units]
 
@@ -186,7 +193,7 @@ def _operation(args: argparse.Namespace) -> str:
 
 
 def _reporter(args: argparse.Namespace) -> Reporter:
-    return Reporter(_operation(args), print_error, is_cci=True)
+    return Reporter(_operation(args), ProgressView().show)
 
 
 def build_pair_command(args: argparse.Namespace) -> PairControlOut:
@@ -212,13 +219,11 @@ def build_pair_command(args: argparse.Namespace) -> PairControlOut:
     raise AssertionError(args.verb)
 
 
-async def _plan_reservations(
-    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
-) -> Plan:
+async def _plan_reservations(pairs: PairAccess, units: list[PairUnit], command: PairControlOut) -> Plan:
     """Return the loss of reservations by a delete. The array itself refuses that loss unless it is forced."""
     if command.service_action is not PairOut.DELETE:
         return Plan()
-    dropped = await list_dropped_reservations(session, units, args.timeout_seconds)
+    dropped = await list_dropped_reservations(pairs, units)
     texts = (f"{name} drops {what}, so hosts that were fenced can write again" for name, what in dropped.items())
     return Plan(losses=tuple(Loss(LossKind.DATA, text) for text in texts))
 
@@ -230,9 +235,9 @@ def _is_confirmed(args: argparse.Namespace) -> bool:
     return bool(args.force or (_operation(args) == "resync" and args.good))
 
 
-async def _select(session: IscsiSession, args: argparse.Namespace) -> tuple[list[PairUnit], PairControlOut]:
+async def _select(pairs: SessionPairs, args: argparse.Namespace) -> tuple[list[PairUnit], PairControlOut]:
     """Return the selected pairs, and the command for them. Raises UserError."""
-    units = await find_selected(session, args)
+    units = await pairs.find_selected()
     command = build_pair_command(args)
     if PairOption.S_VOL_WRITABLE in command.options:
         check_can_become_writable(units, "-rw")
@@ -240,24 +245,27 @@ async def _select(session: IscsiSession, args: argparse.Namespace) -> tuple[list
 
 
 async def _dry_run_change(session: IscsiSession, args: argparse.Namespace) -> int:
-    units, command = await _select(session, args)
+    pairs = SessionPairs(session, args)
+    units, command = await _select(pairs, args)
     if exit_code := check_change(select_changed(units, command), command, _reporter(args)):
         return exit_code
-    plan = await plan_changes(session, units, command, args) + await _plan_reservations(session, units, command, args)
+    plan = await plan_changes(pairs, units, command) + await _plan_reservations(pairs, units, command)
     return print_plan(args, plan, is_confirmed=_is_confirmed(args))
 
 
 async def _check_losses(
-    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
+    pairs: PairAccess, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
 ) -> int:
     """Refuse unconfirmed losses that the array would accept, as it does from CCI. Return the exit status."""
     if command.service_action not in (PairOut.DELETE, PairOut.RESYNC) or _is_confirmed(args):
         return OK
-    is_refused = check_change(select_changed(units, command), command, Reporter(_operation(args), lambda line: None))
-    if is_refused or not (plan := await plan_changes(session, units, command, args)).losses:
+    is_refused = check_change(
+        select_changed(units, command), command, Reporter(_operation(args), lambda progress: None)
+    )
+    if is_refused or not (plan := await plan_changes(pairs, units, command)).losses:
         return OK
     try:
-        (plan + await _plan_reservations(session, units, command, args)).require_confirmation(is_forced=False)
+        (plan + await _plan_reservations(pairs, units, command)).require_confirmation(is_forced=False)
     except UserError as error:
         _reporter(args).fail(selected_name(args), EX_INVSTP, str(error))
     return EX_INVSTP
@@ -265,21 +273,22 @@ async def _check_losses(
 
 @listing_pairs
 async def _run_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
-    units, command = await _select(session, args)
-    if exit_code := await _check_losses(session, units, command, args):
+    pairs = SessionPairs(session, args)
+    units, command = await _select(pairs, args)
+    if exit_code := await _check_losses(pairs, units, command, args):
         return exit_code
     is_forced_delete = command.service_action is PairOut.DELETE and args.force
-    dropped = await list_dropped_reservations(session, units, args.timeout_seconds) if is_forced_delete else {}
-    exit_code = await change_pairs(session, units, command, args.timeout_seconds, _reporter(args))
+    dropped = await list_dropped_reservations(pairs, units) if is_forced_delete else {}
+    exit_code = await change_pairs(pairs, units, command, _reporter(args))
     for name, what in dropped.items() if exit_code == OK else ():
         print_error(f"delete {name}: dropped {what}; hosts that were fenced can write again")
     if exit_code != OK:
-        for line in await fetch_problems(session, units, args):
+        for line in await fetch_problems(pairs, units):
             print_error(line)
         return exit_code
     if waits := getattr(args, "wait", False):
-        await follow_progress(session, units, args, is_copying_or_verifying)
-    units = await refresh_status(session, units, args)
+        await follow_progress(pairs, units, _reporter(args), is_copying_or_verifying)
+    units = await refresh_status(pairs, units)
     for unit in () if args.json else units:
         print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
     return check_copy_finished(units, _reporter(args)) if waits else OK

@@ -5,22 +5,22 @@ import asyncio
 import json
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_control.cci import check_currency
-from initiator_shim.pair_control.display import STATES, as_json, parse_state, state_label
-from initiator_shim.pair_control.exit_codes import EX_ENORMT, EX_EWSTOT, EX_EWSUSE, OK, volchk_exit_code
 from storage_model.pair.states import PairState
 from target.cli.client import ClientCommand
 from target.cli.command import print_error
 from target.cli.connection import SiteRule, parse_seconds
 from target.cli.selection import (
-    POLL_SECONDS,
+    SessionPairs,
     add_cci_selection,
     add_json,
-    find_selected,
     listing_pairs,
-    refresh_status,
     selected_name,
 )
+from target.pair_control.access import refresh_status
+from target.pair_control.cci import check_currency
+from target.pair_control.display import STATES, as_json, parse_state, state_label
+from target.pair_control.exit_codes import EX_ENORMT, EX_EWSTOT, EX_EWSUSE, OK, volchk_exit_code
+from target.pair_control.steps import POLL_SECONDS
 
 _VOLCHK_EPILOG = """\
 exit status:
@@ -54,7 +54,7 @@ def _add_volchk_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_volchk(session: IscsiSession, args: argparse.Namespace) -> int:
-    units = await find_selected(session, args)
+    units = await SessionPairs(session, args).find_selected()
     exit_code = volchk_exit_code([unit.status for unit in units], with_state=args.with_state)
     if args.json:
         pairs = [as_json(unit) for unit in units]
@@ -76,7 +76,7 @@ def _add_curchk_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_curchk(session: IscsiSession, args: argparse.Namespace) -> int:
-    verdicts = [(unit, *check_currency(unit.status)) for unit in await find_selected(session, args)]
+    verdicts = [(unit, *check_currency(unit.status)) for unit in await SessionPairs(session, args).find_selected()]
     if args.json:
         pairs = [{"exit_status": code, "verdict": text, **as_json(unit)} for unit, code, text in verdicts]
         print(json.dumps(pairs, indent=2))
@@ -101,11 +101,13 @@ def _check_evtwait(args: argparse.Namespace) -> None:
 
 @listing_pairs
 async def _run_evtwait(session: IscsiSession, args: argparse.Namespace) -> int:
-    wanted, units = parse_state(args.state), await find_selected(session, args)
+    pairs = SessionPairs(session, args)
+    wanted = parse_state(args.state)
+    units = await pairs.find_selected()
     loop, label = asyncio.get_running_loop(), f"evtwait {selected_name(args)}"
     deadline = loop.time() + args.timeout
     while True:
-        units = await refresh_status(session, units, args)
+        units = await refresh_status(pairs, units)
         states = [unit.status.state for unit in units]
         if all(state is wanted for state in states):
             return OK

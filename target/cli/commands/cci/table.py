@@ -3,8 +3,8 @@
 from dataclasses import replace
 from functools import partial
 
-from initiator_shim.pair_control.cci import translate_cci_options
 from target.cli.commands.cci import pairs, states, takeover
+from target.pair_control.cci import translate_cci_options
 
 COMMANDS = [
     replace(

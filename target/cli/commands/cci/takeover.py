@@ -5,31 +5,30 @@ import json
 import sys
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_control.display import PairUnit, as_json
-from initiator_shim.pair_control.exit_codes import EX_ENORMT
-from initiator_shim.pair_control.operations import Reporter
-from initiator_shim.pair_control.takeover import (
-    TakeoverImpossible,
-    format_takeover_outcomes,
-)
 from storage_model.errors import UserError
-from storage_model.nexus import ITNexus
 from target.cli.client import ClientCommand, print_plan
-from target.cli.command import print_error
 from target.cli.connection import SiteRule
-from target.cli.pair_steps import (
+from target.cli.progress_view import ProgressView
+from target.cli.selection import (
+    SessionPairs,
+    add_cci_selection,
     add_owner,
+    selected_name,
+)
+from target.pair_control.access import Reporter, refresh_status
+from target.pair_control.display import PairUnit, as_json
+from target.pair_control.exit_codes import EX_ENORMT
+from target.pair_control.steps import (
+    TakeoverOptions,
     check_incomplete,
     choose_owner,
     parse_owner,
     plan_takeovers,
     take_over_and_restore,
 )
-from target.cli.selection import (
-    add_cci_selection,
-    find_selected,
-    refresh_status,
-    selected_name,
+from target.pair_control.takeover import (
+    TakeoverImpossible,
+    format_takeover_outcomes,
 )
 
 _TAKEOVER_EPILOG = """\
@@ -51,7 +50,6 @@ exit status (for a group, the highest):
   228  the pair's state does not allow the command
   242  invalid arguments, not confirmed, no such pair, or the array is unreachable
 """
-_REPORT = Reporter("takeover", print_error, is_cci=True)
 _RESTORE_NOTICE = "After an interrupted resync, the takeover restores the older resync image, with new WWIDs.\n"
 
 
@@ -106,29 +104,36 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
         )
 
 
-async def _select(session: IscsiSession, args: argparse.Namespace) -> tuple[list[PairUnit], ITNexus | None]:
-    """Return the selected pairs, and the new owner of their quorum disk. Raises UserError."""
-    units = await find_selected(session, args)
-    check_incomplete(units, args)
-    owner = await choose_owner(session, units, args, _REPORT) if args.force else None
-    return units, owner
+async def _select(
+    pairs: SessionPairs, args: argparse.Namespace, report: Reporter
+) -> tuple[list[PairUnit], TakeoverOptions]:
+    """Return the selected pairs, and the options with the new owner of their quorum disk. Raises UserError."""
+    units = await pairs.find_selected()
+    if args.incomplete:
+        check_incomplete(units)
+    owner = await choose_owner(pairs, units, parse_owner(args.owner), report) if args.force else None
+    return units, TakeoverOptions(is_forced=args.force, is_incomplete=args.incomplete, owner=owner)
 
 
 async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
-    units, owner = await _select(session, args)
+    pairs = SessionPairs(session, args)
+    report = Reporter("takeover", ProgressView().show)
+    units, options = await _select(pairs, args, report)
     try:
-        return print_plan(args, await plan_takeovers(session, units, args, owner, is_forced=args.force))
+        return print_plan(args, await plan_takeovers(pairs, units, options))
     except TakeoverImpossible as error:
-        return _REPORT.fail(selected_name(args), error.exit_code, str(error))
+        return report.fail(selected_name(args), error.exit_code, str(error))
 
 
 async def _run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
-    units, owner = await _select(session, args)
-    results = await take_over_and_restore(session, units, args, owner, _REPORT)
+    pairs = SessionPairs(session, args)
+    report = Reporter("takeover", ProgressView().show)
+    units, options = await _select(pairs, args, report)
+    results = await take_over_and_restore(pairs, units, options, report)
     if args.json:
-        after = await refresh_status(session, units, args)
-        pairs = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
-        print(json.dumps(pairs, indent=2))
+        after = await refresh_status(pairs, units)
+        objects = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
+        print(json.dumps(objects, indent=2))
     else:
         print(format_takeover_outcomes(results), end="")
     return max(results.values())

@@ -7,13 +7,13 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_json import pair_as_json
 from target.array.array import Array
 
-_UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
+UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
 """A nexus that no access rule applies to, so that the report includes every logical unit."""
 
 
 def report_array(array: Array) -> dict[str, Any]:
     """Return all volumes and sessions of the array, in the form of ``pairvol status -v --json`` without the health."""
-    return {key: value for key, value in array.report(_UNRESTRICTED_NEXUS).as_json().items() if key != "health"}
+    return {key: value for key, value in array.report(UNRESTRICTED_NEXUS).as_json().items() if key != "health"}
 
 
 def build_status(array: Array) -> dict[str, Any]:

@@ -9,9 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from initiator_shim.pair_control.display import PairUnit
-from initiator_shim.pair_control.exit_codes import EX_VOLCUR, OK
-from initiator_shim.pair_control.operations import Reporter
+from storage_model.management.progress import Progress
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRecord, commit_epoch
 from storage_model.pair.replacement import with_empty_peer
@@ -23,8 +21,12 @@ from storage_model.protocol.pair_status import ImageState, ImageStatus, PairStat
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
-from target.cli import pair_steps
+from target.cli.progress_view import format_progress
 from target.harness.waiting import wait_until
+from target.pair_control import steps
+from target.pair_control.access import Reporter
+from target.pair_control.display import PairUnit
+from target.pair_control.exit_codes import EX_VOLCUR, OK
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyControl
 from target.replication.resync.copy_task import CopyTask
@@ -386,19 +388,18 @@ async def test_cli_waits_for_the_restore_and_reports_its_result(
     async def find_pairs(*_: object) -> list[PairUnit]:
         return [PairUnit(0, member.control.status()) for member in b.members.values()]
 
-    def report(line: str) -> None:
-        lines.append(line)
+    def report(progress: Progress) -> None:
+        lines.append(format_progress(progress))
         volume.release("write")
 
-    monkeypatch.setattr(pair_steps, "find_pairs", find_pairs)
-    monkeypatch.setattr(pair_steps, "POLL_SECONDS", 0)
+    monkeypatch.setattr(steps, "POLL_SECONDS", 0)
     before = await find_pairs()
     if is_broken:
         volume.fail("write")
     volume.hold("write")
     await interrupted.take_over(b)
-    exit_code = await pair_steps.wait_for_restore(Mock(), before[:1], 1, Reporter("takeover", report))
-    assert re.fullmatch(r"takeover \w+: restoring the resync image: [1-9]\d %", lines[0])
+    exit_code = await steps.wait_for_restore(Mock(find=find_pairs), before[:1], Reporter("takeover", report))
+    assert re.match(r"restoring the resync image of [\w, ]+: [1-9]\d%, ", lines[0])
     assert exit_code == (EX_VOLCUR if is_broken else OK)
     assert ("cannot restore the resync image: EIO" if is_broken else "rescan the hosts") in lines[-1]
 

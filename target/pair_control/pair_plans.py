@@ -7,7 +7,6 @@ run unchanged. A loss is a side effect: a host's disk, reservations, or writes t
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from initiator_shim.pair_control.takeover import TakeoverMethod
 from storage_model.health.report import list_names
 from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.management.plan import Loss, LossKind, Plan
@@ -15,6 +14,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.pair_control.takeover import TakeoverMethod
 
 
 @dataclass(frozen=True, slots=True)

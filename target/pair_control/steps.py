@@ -1,27 +1,13 @@
 """The steps that ``pairvol pair`` and ``pairvol cci`` share: plans, takeovers, and waiting for a copy. [IO]"""
 
-import argparse
 import asyncio
+import math
 import re
-import sys
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 
-from initiator_shim.initiator.command_executor import CommandExecutor
-from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_control.display import PairUnit
-from initiator_shim.pair_control.exit_codes import EX_VOLCUR, OK
-from initiator_shim.pair_control.new_owner import (
-    check_needs_no_owner,
-    describe_ownerless,
-    list_disconnected_disks,
-    resolve_owner,
-)
-from initiator_shim.pair_control.operations import Reporter, find_pairs, select_changed, take_over
-from initiator_shim.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
-from initiator_shim.pair_control.progress import CopyProgress
-from initiator_shim.pair_control.takeover import TakeoverResult, find_claim, plan_takeover
 from storage_model.errors import UserError
 from storage_model.health.group_advice import find_takeover_tear
 from storage_model.health.report import list_names
@@ -31,19 +17,39 @@ from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
-from target.cli.live_output import LiveOutput
-from target.cli.peer_pairs import PeerPairs
-from target.cli.selection import POLL_SECONDS, fetch_usage, refresh_status
+from target.pair_control.access import PairAccess, Reporter, refresh_status
+from target.pair_control.display import PairUnit
+from target.pair_control.exit_codes import EX_VOLCUR, OK
+from target.pair_control.new_owner import (
+    check_needs_no_owner,
+    describe_ownerless,
+    list_disconnected_disks,
+    resolve_owner,
+)
+from target.pair_control.operations import select_changed, take_over
+from target.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
+from target.pair_control.progress import is_restoring, measure_progress
+from target.pair_control.takeover import TakeoverResult, find_claim, plan_takeover
 
+POLL_SECONDS = 0.2
+_FIRST_POLL_SECONDS = 0.01
 _PROGRESS_SECONDS = 1.0
 
 
-async def plan_changes(
-    session: IscsiSession, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
-) -> Plan:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TakeoverOptions:
+    """The options of a swap or a takeover. ``owner`` is the new owner of an active/passive quorum disk."""
+
+    is_forced: bool = False
+    is_incomplete: bool = False
+    is_single: bool = False
+    owner: ITNexus | None = None
+
+
+async def plan_changes(pairs: PairAccess, units: list[PairUnit], command: PairControlOut) -> Plan:
     """Return the effects of a create, split, resync or delete."""
     changed = select_changed(units, command)
-    usage = await fetch_usage(session, changed, args)
+    usage = await pairs.fetch_usage(changed)
     return sum((plan_change(command, unit.status, usage) for unit in changed), Plan())
 
 
@@ -64,30 +70,28 @@ def check_can_become_writable(units: list[PairUnit], option: str) -> None:
 
 
 async def follow_progress(
-    session: CommandExecutor, units: list[PairUnit], args: argparse.Namespace, is_busy: Callable[[list[PairUnit]], bool]
+    pairs: PairAccess,
+    units: list[PairUnit],
+    report: Reporter,
+    is_busy: Callable[[list[PairUnit]], bool],
+    timeout_seconds: float = math.inf,
 ) -> list[PairUnit]:
-    """Show the progress of the pairs on standard error until they are no longer busy, and return their status."""
-    progress, output, clock = CopyProgress(), LiveOutput(sys.stderr), asyncio.get_running_loop().time
+    """Report the progress of the pairs until they are no longer busy, or until the timeout. Return their status."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + timeout_seconds
     due = clock() + _PROGRESS_SECONDS
-    while is_busy(units := await refresh_status(session, units, args)):
+    delay_seconds = _FIRST_POLL_SECONDS
+    while is_busy(units := await refresh_status(pairs, units)) and clock() < deadline:
         if clock() >= due:
-            output.show(progress.format_lines(units, clock()))
+            report.show(measure_progress([unit.status for unit in units]))
             due = clock() + _PROGRESS_SECONDS
-        await asyncio.sleep(POLL_SECONDS)
-    output.show(())
+        await asyncio.sleep(delay_seconds)
+        delay_seconds = min(2 * delay_seconds, POLL_SECONDS)
     return units
 
 
-def add_owner(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--owner",
-        metavar="HOST",
-        help="the host at this site that becomes the owner of an active/passive quorum disk: its IQN, or the part after"
-        " the colon. IQN,i,0xISID[,t,0xTAG] selects one of its sessions",
-    )
-
-
 def parse_owner(text: str | None) -> ITNexus | None:
+    """Return the host or the session that --owner names. Raises UserError."""
     if text is None:
         return None
     match = re.fullmatch(r"([^,]+)(?:,i,0x([0-9a-fA-F]{12})(?:,t,0x([0-9a-fA-F]{1,4}))?)?", text)
@@ -103,65 +107,64 @@ def parse_owner(text: str | None) -> ITNexus | None:
 
 
 async def choose_owner(
-    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, report: Reporter
+    pairs: PairAccess, units: list[PairUnit], given: ITNexus | None, report: Reporter
 ) -> ITNexus | None:
     """Return the host that --owner names. Raises UserError if a forced takeover needs it, or would ignore it."""
     statuses = [unit.status for unit in units]
-    if (given := parse_owner(args.owner)) is not None:
-        return resolve_owner(given, statuses, await fetch_usage(session, units, args))
+    if given is not None:
+        return resolve_owner(given, statuses, await pairs.fetch_usage(units))
     for disk in list_disconnected_disks(statuses):
         if not disk.local_owner:
-            check_needs_no_owner(disk, await fetch_usage(session, units, args))
+            check_needs_no_owner(disk, await pairs.fetch_usage(units))
             advice = "to name one later, repeat the takeover with --owner HOST"
             report.note(disk.pair_name, f"warning: {describe_ownerless(disk)}; {advice}")
     return None
 
 
-def check_incomplete(units: list[PairUnit], args: argparse.Namespace) -> None:
-    """Raise UserError if --incomplete is given for a takeover that is only a swap."""
-    if args.incomplete and all(StatusFlag.LINK_UP in unit.status.flags for unit in units):
+def check_incomplete(units: list[PairUnit]) -> None:
+    """Raise UserError if the takeover is only a swap, to which --incomplete does not apply."""
+    if all(StatusFlag.LINK_UP in unit.status.flags for unit in units):
         problem = f"--incomplete applies only to a takeover without {units[0].status.peer_name}, which is connected"
         raise UserError(problem, fix="omit the option, or choose the data to keep with pairvol pair resync --from SITE")
 
 
-async def add_group_members(
-    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, groups: set[str]
-) -> list[PairUnit]:
+async def add_group_members(pairs: PairAccess, units: list[PairUnit], groups: set[str]) -> list[PairUnit]:
     """Return ``units``, followed by the other pairs of ``groups``."""
-    found = await find_pairs(session, args.timeout_seconds, groups) if groups else []
+    found = await pairs.find(groups) if groups else []
     luns = {unit.lun for unit in units}
     return units + [each for each in found if each.status.group_name in groups and each.lun not in luns]
 
 
 async def plan_takeovers(
-    session: IscsiSession,
+    pairs: PairAccess,
     units: list[PairUnit],
-    args: argparse.Namespace,
-    owner: ITNexus | None,
-    *,
-    is_forced: bool,
-    is_at_peer: bool = False,
+    options: TakeoverOptions,
+    at_peer: Callable[[Sequence[PairUnit]], PairAccess] | None = None,
 ) -> Plan:
-    """Return the effects of making this site, or the peer, the primary. Raises TakeoverImpossible or UserError.
+    """Return the effects of making this site the primary, or the peer that ``at_peer`` reaches.
 
-    The plan includes the other pairs of a group that the array takes over or restores only as a whole.
+    The plan includes the other pairs of a group that the array takes over or restores only as a whole. Raises
+    TakeoverImpossible or UserError.
     """
     groups = {unit.status.group_name for unit in units if _moves_with_group(unit.status)}
-    units = await add_group_members(session, units, args, groups)
-    if args.single and len(units) > 1 and not _can_swap_alone(units[0].status):
+    units = await add_group_members(pairs, units, groups)
+    if options.is_single and len(units) > 1 and not _can_swap_alone(units[0].status):
         raise UserError(
             f"--single: group {min(groups)} changes its primary site only as a whole", fix="omit the option"
         )
-    usage, plan = await fetch_usage(session, units, args), Plan()
-    if is_at_peer:
-        units, usage = await refresh_status(PeerPairs(session, units), units, args), PairUsage(usage.peer, usage.local)
+    usage = await pairs.fetch_usage(units)
+    if at_peer is not None:
+        units = await refresh_status(at_peer(units), units)
+        usage = PairUsage(usage.peer, usage.local)
+    plan = Plan()
     for status in (unit.status for unit in units):
-        method = plan_takeover(status, force=is_forced, owner=owner).method
-        plan += plan_promotion(method, status, usage, is_incomplete=args.incomplete)
-        if claim := find_claim(status, owner):
+        method = plan_takeover(status, force=options.is_forced, owner=options.owner).method
+        plan += plan_promotion(method, status, usage, is_incomplete=options.is_incomplete)
+        if claim := find_claim(status, options.owner):
             plan += plan_new_owner(status, claim)
-    if is_forced and (taken := [unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags]):
-        group = await add_group_members(session, units, args, {taken[0].group_name})
+    taken = [unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags]
+    if options.is_forced and taken:
+        group = await add_group_members(pairs, units, {taken[0].group_name})
         if tear := find_takeover_tear(taken, [unit.status for unit in group]):
             plan += Plan(losses=(tear,))
     return plan
@@ -176,30 +179,25 @@ def _can_swap_alone(status: PairStatus) -> bool:
 
 
 async def take_over_and_restore(
-    session: IscsiSession, units: list[PairUnit], args: argparse.Namespace, owner: ITNexus | None, report: Reporter
+    pairs: PairAccess, units: list[PairUnit], options: TakeoverOptions, report: Reporter
 ) -> dict[str, int]:
     """Make this site the primary, wait for any restore that this starts, and return CCI's result for each pair."""
-    timeout = args.timeout_seconds
-    wait = partial(_wait_while_restoring, session, units, timeout, report)
     results = await take_over(
-        session,
+        pairs,
         units,
-        timeout,
         report,
-        force=args.force,
-        incomplete=args.incomplete,
-        owner=owner,
-        wait_for_restore=wait,
+        force=options.is_forced,
+        incomplete=options.is_incomplete,
+        owner=options.owner,
+        wait_for_restore=partial(_wait_while_restoring, pairs, units, report),
     )
-    if args.incomplete or max(results.values()) > TakeoverResult.PVOL_PSUE:
+    if options.is_incomplete or max(results.values()) > TakeoverResult.PVOL_PSUE:
         return results
-    exit_code = await wait_for_restore(session, units, timeout, report)
+    exit_code = await wait_for_restore(pairs, units, report)
     return {name: exit_code or result for name, result in results.items()}
 
 
-async def wait_for_restore(
-    executor: CommandExecutor, before: Sequence[PairUnit], timeout: float, report: Reporter
-) -> int:
+async def wait_for_restore(pairs: PairAccess, before: Sequence[PairUnit], report: Reporter) -> int:
     """Show the progress of the restore that a takeover has started, until it ends. Return OK or the exit status.
 
     ``before`` has the status of the selected pairs before the takeover. Their whole groups may be restored.
@@ -208,12 +206,12 @@ async def wait_for_restore(
     if not images:
         return OK
     selected = {unit.status.pair_name for unit in before}
-    pairs = await _wait_while_restoring(executor, before, timeout, report)
-    if failed := list(filter(_has_failed, pairs)):
+    after = await _wait_while_restoring(pairs, before, report)
+    if failed := list(filter(_has_failed, after)):
         problem = failed[0].image.problem if failed[0].image else ""
         names = list_names([each.pair_name for each in failed])
         return report.fail(names, EX_VOLCUR, f"cannot restore the resync image: {problem}; see pairvol health")
-    if any(each.image and each.image.state is ImageState.RESTORABLE for each in pairs if each.pair_name in selected):
+    if any(each.image and each.image.state is ImageState.RESTORABLE for each in after if each.pair_name in selected):
         return OK  # no forced takeover was needed
     taken_at = datetime.fromtimestamp(images[0].created_at).isoformat(" ")
     report.note(
@@ -224,23 +222,14 @@ async def wait_for_restore(
     return OK
 
 
-async def _wait_while_restoring(
-    executor: CommandExecutor, units: Sequence[PairUnit], timeout: float, report: Reporter
-) -> list[PairStatus]:
+async def _wait_while_restoring(pairs: PairAccess, units: Sequence[PairUnit], report: Reporter) -> list[PairStatus]:
     """Show the progress while the groups of ``units`` restore a resync image. Return the status of their pairs."""
-    groups, shown = {unit.status.group_name for unit in units}, ""
+    groups = {unit.status.group_name for unit in units}
     while True:
-        pairs = [
-            unit.status for unit in await find_pairs(executor, timeout, groups) if unit.status.group_name in groups
-        ]
-        running = [each.image for each in pairs if each.image and each.image.state is ImageState.RESTORING]
-        if not running:
-            return pairs
-        done, total = sum(each.restored_bytes for each in running), sum(each.restore_bytes for each in running)
-        line = f"restoring the resync image: {100 * done // total} %" if total else "checking the resync image"
-        if line != shown:
-            report.note(list_names(sorted(unit.status.pair_name for unit in units)), line)
-            shown = line
+        statuses = [unit.status for unit in await pairs.find(groups) if unit.status.group_name in groups]
+        if not any(map(is_restoring, statuses)):
+            return statuses
+        report.show(measure_progress(statuses))
         await asyncio.sleep(POLL_SECONDS)
 
 

@@ -1,39 +1,11 @@
-"""The operations of ``pairvol pair`` and ``pairvol cci``: list, change and take over an array's pairs. [C]"""
+"""The operations of ``pairvol pair`` and ``pairvol cci``: change, take over and verify an array's pairs. [C]"""
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 
-from initiator_shim.initiator.command_executor import CommandExecutor
-from initiator_shim.initiator.logical_units import report_luns
-from initiator_shim.pair_client import (
-    PairRefused,
-    report_array,
-    report_pair_names,
-    report_pair_status,
-    send_pair_control,
-)
-from initiator_shim.pair_control.display import PairUnit, is_in_target_state
-from initiator_shim.pair_control.exit_codes import (
-    EX_EWSUSE,
-    EX_INVSTP,
-    EX_VOLCUR,
-    OK,
-    exit_code_text,
-    refusal_exit_code,
-)
-from initiator_shim.pair_control.hints import format_suspended_since, refusal_hint
-from initiator_shim.pair_control.takeover import (
-    TakeoverImpossible,
-    TakeoverMethod,
-    TakeoverPlan,
-    find_claim,
-    plan_takeover,
-    takeover_exit_code,
-)
+from storage_model.management.pair import ByteRange, VerifyPhase, VolumeVerify
 from storage_model.nexus import ITNexus
-from storage_model.options.sizes import format_bytes
-from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.pair.states import TRANSITIONS, VERIFY_REFUSALS, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_cdb import (
     RATE_LENGTH,
     PairControlOut,
@@ -43,7 +15,23 @@ from storage_model.protocol.pair_cdb import (
     encode_copy_rate,
 )
 from storage_model.protocol.pair_json import format_repair_command, good_side, sides_needing_force
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, mark_shared_names
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
+from target.pair_control.access import PairAccess, Rejection, Reporter
+from target.pair_control.display import PairUnit, is_in_target_state
+from target.pair_control.exit_codes import (
+    EX_EWSUSE,
+    OK,
+    refusal_exit_code,
+)
+from target.pair_control.hints import format_suspended_since, refusal_hint
+from target.pair_control.takeover import (
+    TakeoverImpossible,
+    TakeoverMethod,
+    TakeoverPlan,
+    find_claim,
+    plan_takeover,
+    takeover_exit_code,
+)
 
 _VERBS = {
     PairOut.CREATE: (PairVerb.CREATE, PairVerb.CREATE),
@@ -54,55 +42,10 @@ _VERBS = {
 }
 """The two pair state transitions for each service action: without and with an explicit resync source (``--good``)."""
 
+_VERIFY_STATES: dict[VerifyState, VerifyPhase] = {VerifyState.RUNNING: "running", VerifyState.ENDED: "ended"}
 _DELETED_ON_BOTH = "on both arrays"
 _DELETED_LOCALLY = "on this array only, because the pair is disconnected; {peer} deletes it after reconnecting"
 _NONE_CHANGED = "no pair of the group was changed"
-
-
-@dataclass(frozen=True, slots=True)
-class Reporter:
-    """The messages of one operation, such as ``resync``, to the operator. ``write`` prints one line.
-
-    Exit statuses are always CCI's. Messages include them only if ``is_cci``.
-    """
-
-    verb: str
-    write: Callable[[str], None]
-    is_cci: bool = False
-
-    def note(self, name: str, text: str) -> None:
-        """Report ``text`` about the pair or group ``name``."""
-        self.write(f"{self.verb} {name}: {text}")
-
-    def fail(self, name: str, exit_code: int, text: str) -> int:
-        """Report a failure, and return its ``exit_code``."""
-        self.note(name, f"{exit_code} {exit_code_text(exit_code)}: {text}" if self.is_cci else text)
-        return exit_code
-
-
-async def find_pairs(executor: CommandExecutor, timeout: float, names: Collection[str] = ()) -> list[PairUnit]:
-    """Return the LUNs that have a pair configured, in any state including SMPL.
-
-    If ``names`` is given, pairs may be left out unless they or their groups have one of those names.
-    """
-    luns = await report_luns(executor, timeout)
-    if names and len(luns) > 1:
-        with suppress(PairRefused):  # the first LUN is not a volume, or has just been removed
-            listed = await report_pair_names(executor, luns[0], timeout)
-            # Include the groups that are named after those pairs, so that ``mark_shared_names`` sees them.
-            wanted = {*names, *(pair for _, pair, group in listed if group in names)}
-            luns = sorted(lun for lun, pair, group in listed if pair in names or group in wanted)
-    found: dict[int, PairStatus] = {}
-    for lun in luns:
-        try:
-            status = await report_pair_status(executor, lun, timeout)
-        except PairRefused as refused:
-            if refused.sense is None:
-                raise
-            continue  # not a volume, or a volume without a configured pair
-        if status.flags & StatusFlag.CONFIGURED:
-            found[lun] = status
-    return list(map(PairUnit, found, mark_shared_names(found.values())))
 
 
 def select_changed(units: Sequence[PairUnit], command: PairControlOut) -> Sequence[PairUnit]:
@@ -136,10 +79,9 @@ def _report_predicted(
 
 
 async def change_pairs(
-    executor: CommandExecutor,
+    pairs: PairAccess,
     units: Sequence[PairUnit],
     command: PairControlOut,
-    timeout: float,
     report: Reporter,
 ) -> int:
     """Send ``command`` to one pair, or atomically to a group, and return the exit status.
@@ -156,13 +98,11 @@ async def change_pairs(
         if refusal is not None:
             return _report_predicted(report, units, unit.status, refusal, f"; {_NONE_CHANGED}")
     if group and _needs_separate_deletes(command, units):
-        return await _delete_one_by_one(executor, units, command, timeout, report)
+        return await _delete_one_by_one(pairs, units, command, report)
     addressed, *_ = units
     if group:
         command = replace(command, options=command.options | PairOption.GROUP)
-    try:
-        await send_pair_control(executor, addressed.lun, command, b"", timeout)
-    except PairRefused as refused:
+    if refused := await pairs.send(addressed.lun, command):
         name, text = group or addressed.status.pair_name, _describe_refusal(refused, addressed.status, group)
         damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
         if len({good_side(status) for status in damaged}) > 1:
@@ -181,13 +121,9 @@ def check_copy_finished(units: Sequence[PairUnit], report: Reporter) -> int:
     return OK
 
 
-async def list_dropped_reservations(
-    executor: CommandExecutor, units: Sequence[PairUnit], timeout: float
-) -> dict[str, str]:
+async def list_dropped_reservations(pairs: PairAccess, units: Sequence[PairUnit]) -> dict[str, str]:
     """Return a description of the reservations or the owner that a forced delete would drop, by pair name."""
-    reserved: dict[int, str] = {}
-    with suppress(PairRefused):
-        reserved = {each.lun: each.reserved for each in (await report_array(executor, units[0].lun, timeout)).units}
+    reserved = {each.lun: each.reserved for each in (await pairs.report_array()).units}
     return {
         unit.status.pair_name: dropped
         for unit in units
@@ -215,19 +151,16 @@ def _is_connected(unit: PairUnit) -> bool:
 
 
 async def _delete_one_by_one(
-    executor: CommandExecutor,
+    pairs: PairAccess,
     units: Sequence[PairUnit],
     command: PairControlOut,
-    timeout: float,
     report: Reporter,
 ) -> int:
     """Delete each pair separately and report each result. Returns the first nonzero exit status, or 0."""
     first = OK
     for unit in units:
         name, sites = unit.status.pair_name, unit.status.sites
-        try:
-            await send_pair_control(executor, unit.lun, command, b"", timeout)
-        except PairRefused as refused:
+        if refused := await pairs.send(unit.lun, command):
             exit_code = _report_refusal(
                 report, name, refused.refusal, refused.describe(sites), unit.status, "; it was not changed"
             )
@@ -244,7 +177,7 @@ def _common_group_name(units: Sequence[PairUnit]) -> str:
     return names.pop() if len(units) > 1 and len(names) == 1 else ""
 
 
-def _describe_refusal(refused: PairRefused, status: PairStatus, group: str) -> str:
+def _describe_refusal(refused: Rejection, status: PairStatus, group: str) -> str:
     """Return the message for the refusal of a command to the pair of ``status``, or to ``group`` unless that is ""."""
     text, unknown = refused.describe(status.sites), (None, Refusal.NO_VOTE, Refusal.IN_DOUBT, Refusal.ISOLATED)
     return f"{text}; {_NONE_CHANGED}" if group and refused.refusal not in unknown else text
@@ -272,9 +205,8 @@ def _report_refusal(
 
 
 async def take_over(
-    executor: CommandExecutor,
+    pairs: PairAccess,
     units: Sequence[PairUnit],
-    timeout: float,
     report: Reporter,
     *,
     force: bool = False,
@@ -297,10 +229,9 @@ async def take_over(
     group = _common_group_name(units)
     if group:
         return await _take_over_group(
-            executor,
+            pairs,
             group,
             plans,
-            timeout,
             report,
             incomplete=incomplete,
             owner=owner,
@@ -308,7 +239,7 @@ async def take_over(
         )
     results: dict[str, int] = {}
     for unit, plan in plans:
-        exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=owner)
+        exit_code = await _take_over_pair(pairs, unit, plan, report, incomplete=incomplete, owner=owner)
         results[unit.status.pair_name] = exit_code or plan.result
         if exit_code:
             break
@@ -316,10 +247,9 @@ async def take_over(
 
 
 async def _take_over_pair(
-    executor: CommandExecutor,
+    pairs: PairAccess,
     unit: PairUnit,
     plan: TakeoverPlan,
-    timeout: float,
     report: Reporter,
     *,
     incomplete: bool,
@@ -331,12 +261,12 @@ async def _take_over_pair(
     if plan.method is TakeoverMethod.FORCE:
         options = PairOption.FORCE if incomplete else PairOption.NONE
         exit_code = await _send_takeover_step(
-            executor, unit, PairControlOut(PairOut.TAKEOVER, options), timeout, report, find_claim(unit.status, owner)
+            pairs, unit, PairControlOut(PairOut.TAKEOVER, options), report, find_claim(unit.status, owner)
         )
         if not exit_code:
             _warn_of_data_loss(report, unit.status)
         return exit_code
-    return await _send_takeover_step(executor, unit, _make_swap(unit.status), timeout, report)
+    return await _send_takeover_step(pairs, unit, _make_swap(unit.status), report)
 
 
 def _make_swap(status: PairStatus, options: PairOption = PairOption.NONE) -> PairControlOut:
@@ -345,10 +275,9 @@ def _make_swap(status: PairStatus, options: PairOption = PairOption.NONE) -> Pai
 
 
 async def _take_over_group(
-    executor: CommandExecutor,
+    pairs: PairAccess,
     group: str,
     plans: Sequence[tuple[PairUnit, TakeoverPlan]],
-    timeout: float,
     report: Reporter,
     *,
     incomplete: bool,
@@ -373,17 +302,17 @@ async def _take_over_group(
     addressed = (quorum or [unit for unit, _ in pending])[0]
     command = PairControlOut(PairOut.TAKEOVER, options) if forced else _make_swap(addressed.status, options)
     claim = find_claim(addressed.status, owner) if forced else None
-    if exit_code := await _send_takeover_step(executor, addressed, command, timeout, report, claim, name=group):
+    if exit_code := await _send_takeover_step(pairs, addressed, command, report, claim, name=group):
         return results | {unit.status.pair_name: exit_code for unit, _ in pending}
     for unit, plan in pending:
         status = unit.status
         needs_claim = forced and unit is not addressed and find_claim(status, owner) is not None
         if status.is_stretched or needs_claim:
-            unit = replace(unit, status=await report_pair_status(executor, unit.lun, timeout))
+            unit = replace(unit, status=await pairs.read_status(unit.lun))
         if needs_claim or (status.is_stretched and unit.status.epoch == status.epoch):
             if wait_for_restore is not None:
                 await wait_for_restore()
-            exit_code = await _take_over_pair(executor, unit, plan, timeout, report, incomplete=incomplete, owner=owner)
+            exit_code = await _take_over_pair(pairs, unit, plan, report, incomplete=incomplete, owner=owner)
             results[status.pair_name] = exit_code or plan.result
         elif forced:
             _warn_of_data_loss(report, status)
@@ -398,10 +327,9 @@ def _warn_of_data_loss(report: Reporter, status: PairStatus) -> None:
 
 
 async def _send_takeover_step(
-    executor: CommandExecutor,
+    pairs: PairAccess,
     unit: PairUnit,
     command: PairControlOut,
-    timeout: float,
     report: Reporter,
     owner: ITNexus | None = None,
     *,
@@ -414,9 +342,7 @@ async def _send_takeover_step(
     """
     claim = b"" if owner is None else encode_claim(owner)
     conditional = replace(command, expected_epoch=unit.status.epoch, parameter_list_length=len(claim))
-    try:
-        await send_pair_control(executor, unit.lun, conditional, claim, timeout)
-    except PairRefused as refused:
+    if refused := await pairs.send(unit.lun, conditional, claim):
         exit_code = takeover_exit_code(refused.refusal)
         text = _describe_refusal(refused, unit.status, name)
         text += refusal_hint("takeover", refused.refusal, unit.status, name)
@@ -424,62 +350,50 @@ async def _send_takeover_step(
     return 0
 
 
-async def start_verify(executor: CommandExecutor, units: Sequence[PairUnit], timeout: float, report: Reporter) -> int:
-    """Start a verify of each pair that is not already being verified, and return the exit status.
-
-    In a group, no verify is started unless every such pair is in PAIR or armed. ``units`` must address the P-VOLs.
-    """
-    units = [unit for unit in units if unit.status.verify is not VerifyState.RUNNING]
-    for unit in units if len(units) > 1 else ():
-        if not unit.status.is_settled:
-            hint = refusal_hint("verify", None, unit.status)
-            text = f"it is not in sync; no verify was started for the group{hint}"
-            return report.fail(unit.status.pair_name, EX_INVSTP, text)
-    return await _send_to_each(executor, units, PairControlOut(PairOut.VERIFY), b"", timeout, report)
+def check_verify(units: Sequence[PairUnit], report: Reporter) -> int:
+    """Report the first pair that is neither in PAIR nor armed, and so cannot be verified. Return the exit status."""
+    for status in (unit.status for unit in units):
+        if not status.is_settled:
+            refusal = VERIFY_REFUSALS[status.state]
+            remark = "; no verify was started for the group" if len(units) > 1 else ""
+            return _report_refusal(report, status.pair_name, refusal, refusal.describe(status.sites) + remark, status)
+    return OK
 
 
-async def set_copy_rate(
-    executor: CommandExecutor, units: Sequence[PairUnit], rate: int, timeout: float, report: Reporter
-) -> int:
+async def start_verify(pairs: PairAccess, units: Sequence[PairUnit], report: Reporter) -> int:
+    """Start a verify of each pair, and return the exit status. ``units`` must address the P-VOLs."""
+    return await _send_to_each(pairs, units, PairControlOut(PairOut.VERIFY), b"", report)
+
+
+async def set_copy_rate(pairs: PairAccess, units: Sequence[PairUnit], rate: int, report: Reporter) -> int:
     """Set each pair's copy rate, in bytes per second (0: unlimited), and return the exit status."""
     command = PairControlOut(PairOut.SET_COPY_RATE, parameter_list_length=RATE_LENGTH)
-    return await _send_to_each(executor, units, command, encode_copy_rate(rate), timeout, report)
+    return await _send_to_each(pairs, units, command, encode_copy_rate(rate), report)
 
 
 async def _send_to_each(
-    executor: CommandExecutor,
+    pairs: PairAccess,
     units: Sequence[PairUnit],
     command: PairControlOut,
     parameter_list: bytes,
-    timeout: float,
     report: Reporter,
 ) -> int:
     for unit in units:
-        try:
-            await send_pair_control(executor, unit.lun, command, parameter_list, timeout)
-        except PairRefused as refused:
+        if refused := await pairs.send(unit.lun, command, parameter_list):
             text = refused.describe(unit.status.sites)
             return _report_refusal(report, unit.status.pair_name, refused.refusal, text, unit.status)
     return OK
 
 
-def is_verifying(units: Sequence[PairUnit]) -> bool:
-    """Return True if any of the pairs is being verified."""
-    return any(unit.status.verify is VerifyState.RUNNING for unit in units)
-
-
-def verify_outcome(status: PairStatus) -> tuple[int, str]:
-    """Return the exit status and the summary line of a verify that is no longer running."""
-    name, total = status.pair_name, format_bytes(status.size_bytes)
-    compared = format_bytes(status.verified_bytes)
-    if status.verify is not VerifyState.ENDED:
-        return EX_INVSTP, f"{name}: verify aborted after {compared} of {total}: state change, link loss or disk error"
-    busy = f", {format_bytes(status.verify_busy_bytes)} skipped (being written)" if status.verify_busy_bytes else ""
-    if not status.verify_differing_bytes:
-        return OK, f"{name}: {compared} compared, equal{busy}"
-    differing = format_bytes(status.verify_differing_bytes)
-    return (
-        EX_VOLCUR,
-        f"{name}: {compared} compared, {differing} in regions that differ{busy};"
-        f" to repair them with the data of SITE, run {format_repair_command(status.group_name, 'SITE')}",
+def summarize_verify(status: PairStatus) -> VolumeVerify:
+    """Return the state of a pair's latest verify. One that a restart has ended counts as aborted."""
+    return VolumeVerify(
+        status.volume_name,
+        _VERIFY_STATES.get(status.verify, "aborted"),
+        status.size_bytes,
+        status.verified_bytes,
+        status.verify_differing_bytes,
+        status.verify_busy_bytes,
+        tuple(ByteRange(start, end - start) for start, end in status.mismatches),
+        format_repair_command(status.selector, "SITE") if status.verify_differing_bytes else "",
     )

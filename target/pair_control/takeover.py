@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 
-from initiator_shim.pair_control.exit_codes import EX_CMDRJE, EX_INVSTP, EX_VOLCRE, EX_VOLCUR, refusal_exit_code
-from initiator_shim.pair_control.hints import refusal_hint
 from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
+from target.pair_control.exit_codes import EX_CMDRJE, EX_INVSTP, EX_VOLCRE, EX_VOLCUR, refusal_exit_code
+from target.pair_control.hints import refusal_hint
 
 
 class TakeoverResult(IntEnum):

@@ -6,10 +6,10 @@ The source is the CCI command reference from Hitachi and HP.
 import re
 from collections.abc import Sequence
 
-from initiator_shim.pair_control.display import PairUnit, format_percent, state_label
-from initiator_shim.pair_control.exit_codes import EX_VOLCUR, OK
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.pair_control.display import PairUnit, format_percent, state_label
+from target.pair_control.exit_codes import EX_VOLCUR, OK
 
 _INSTANCE_OPTION = re.compile(r"-I(?:H|M|TC|SI)?([0-9]*)")
 _FORMAT_OPTION = re.compile(r"-f[cdemx]+")

@@ -1,0 +1,51 @@
+"""A changing command of ``target.pair_control`` that runs in the client, for an array without an API. [IO]"""
+
+import argparse
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.formats import to_json_value
+from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
+from storage_model.management.plan import Plan
+from target.cli.client import Runner, print_plan, print_result
+from target.cli.progress_view import ProgressView
+from target.cli.scsi_pairs import ScsiPairs
+from target.pair_control.access import PairAccess
+from target.pair_control.commands import Operator
+from target.pair_control.exit_codes import OK
+
+
+class _DryRunEnded(Exception):
+    """The end of a dry run, at the presentation of its plan."""
+
+
+def run_with_cdbs(
+    spec: CommandSpec[RequestT, ResultT],
+    function: Callable[[PairAccess, Operator, RequestT], Awaitable[ResultT]],
+    format_result: Callable[[ResultT], str],
+) -> Runner:
+    """Return the ``run_at_portal`` of an ``array_command`` whose handler calls ``function``."""
+
+    async def run(session: IscsiSession, args: argparse.Namespace) -> int:
+        arguments = {name: value for name, value in args.request.items() if name not in (DRY_RUN, FORCE)}
+        plan = Plan()
+
+        async def present(presented: Plan) -> None:
+            nonlocal plan
+            plan = presented
+            if args.dry_run:
+                raise _DryRunEnded
+            plan.require_confirmation(is_forced=args.force)
+
+        with closing(ProgressView()) as view:
+            operator = Operator(spec.name.split()[-1], view.show, present, args.force, args.dry_run)
+            try:
+                pairs = ScsiPairs(session, args.timeout_seconds)
+                result = await function(pairs, operator, spec.request.from_json(arguments))
+            except _DryRunEnded:
+                return print_plan(args, plan, is_confirmed=args.force)
+        print_result(args, to_json_value(result) | {IS_CHANGED: not plan.is_empty}, format_result(result))
+        return OK
+
+    return run
