@@ -24,7 +24,8 @@ prometheus prometheus metrics, alert rules and the dashboard
 mandb man-db the manual pages in the wheel
 chromium chromium the web UI
 openssl openssl the TLS commands in the documentation
-curl curl the HTTP control interface
+curl curl the HTTP control interface, and the API
+ansible-playbook ansible-core the shipped playbook
 git git the commit in the version of a build
 mkfs.ext4 e2fsprogs stalled and failing disks
 bindfs bindfs hung mounts
@@ -107,3 +108,11 @@ pairvol_install_packages() (
     { "${apt[@]}" update && "${apt[@]}" install --no-install-recommends "${packages[@]}"; } </dev/null 2>&1 |
         grep --line-buffered -E '^(E:|Err:|dpkg:|Fetched|Need to get|Setting up)' >&2
 )
+
+# Debian lacks schemathesis. It gets an environment of its own, because its pytest plugin would slow down every run.
+pairvol_provide_schemathesis() {
+    local environment="$PAIRVOL_CACHE/schemathesis"
+    [ ! -x "$environment/bin/schemathesis" ] || return 0
+    pairvol_say "installing schemathesis into $environment (first run only)"
+    pairvol_create_venv "$environment" --clear && pairvol_pip_install "$environment" 'schemathesis>=4.32,<5'
+}

@@ -1,7 +1,8 @@
 """The catalog: the part of the configuration on which both sites must agree, as one immutable value.
 
-It has the replicated volumes, the hosts, the witness and the schedules. A command computes the next catalog from the
-current one, and each array's reconciler makes its own configuration match. Sites are identified by serial numbers.
+It has the replicated volumes, the hosts, the witness, the schedules and the API's tokens. A command computes the next
+catalog from the current one, and each array's reconciler makes its own configuration match. Sites are identified by
+serial numbers.
 
 The catalog has nothing that belongs to one site alone: the paths of backing stores, and volumes that are not
 replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which are in the epochs of the pairs.
@@ -10,6 +11,7 @@ replicated. Nor does it have pair states, roles, committed sizes or WWIDs, which
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import StrEnum
+from hashlib import sha256
 from typing import Annotated, NamedTuple, TypeVar
 
 from msgspec import Meta, field
@@ -195,6 +197,17 @@ class BackupSchedule(Schedule, frozen=True):
         return f"BackupSchedule({self.vault})"  # without the token
 
 
+class ApiToken(Stored, frozen=True):
+    """The right to use the API. Its secret is random, so a plain hash suffices as its ``digest``."""
+
+    digest: str
+    is_read_only: bool = False
+
+    @staticmethod
+    def hash_secret(secret: str) -> str:
+        return sha256(secret.encode()).hexdigest()
+
+
 class Catalog(Stored, frozen=True):
     """The volumes and the hosts of an installation, by name. The ``with`` methods return a changed copy."""
 
@@ -212,6 +225,7 @@ class Catalog(Stored, frozen=True):
     schedules: dict[str, SnapshotSchedule] = field(default_factory=dict)
     backups: dict[str, BackupSchedule] = field(default_factory=dict)
     """Like ``schedules``, by the name of a volume or group."""
+    tokens: dict[str, ApiToken] = field(default_factory=dict)
 
     def list_host_volumes(self, host: Host, site: str) -> list[str]:
         """Return the names of the volumes that ``host`` may use at ``site``."""
@@ -244,6 +258,9 @@ class Catalog(Stored, frozen=True):
 
     def with_backup(self, name: str, backup: BackupSchedule | None) -> "Catalog":
         return replace(self, backups=_omit(self.backups, name) | ({name: backup} if backup else {}))
+
+    def with_token(self, name: str, token: ApiToken | None) -> "Catalog":
+        return replace(self, tokens=_omit(self.tokens, name) | ({name: token} if token else {}))
 
     def without_schedules(self, names: Collection[str]) -> "Catalog":
         """End the snapshot schedules and the backups of ``names``."""

@@ -12,7 +12,7 @@ the fact's change, that fact has been deleted. This gives three guarantees:
 2. Concurrent changes of different facts are all kept. Of two concurrent values of one fact, both arrays keep the later,
    or else the larger of two sizes or numbers of snapshots to keep. The array that merges them notes an overridden
    setting of a host, a schedule, a backup or the witness in the catalog, for ``pairvol health``.
-3. A merge never revives a removed host, mapping, schedule or backup, or a replaced secret.
+3. A merge never revives a removed host, mapping, token, schedule or backup, or a replaced secret.
 
 Changes have random names instead of per-site counters, which a site that was restored from a backup would reuse.
 
@@ -33,6 +33,7 @@ from storage_model.formats import Message, Stored, Unsigned, encode_json
 from storage_model.management.catalog import (
     BACKUP,
     SCHEDULE,
+    ApiToken,
     BackupSchedule,
     Catalog,
     Host,
@@ -42,6 +43,7 @@ from storage_model.management.catalog import (
 )
 from storage_model.options.sizes import format_bytes
 
+_TOKEN_ID_LENGTH = 16
 MAX_HISTORY = 1024
 """The number of changes that a version lists. It is assumed to include all older ones."""
 
@@ -61,7 +63,7 @@ class Change(NamedTuple):
 
 
 class Outline(Message, frozen=True):
-    """The history of a version, and the stamps of its hosts and mappings. It has no setting and no secret."""
+    """The history of a version, and the stamps of its hosts, mappings and tokens. It has no setting or secret."""
 
     history: tuple[Change, ...] = ()
     horizon: Unsigned = 0
@@ -152,22 +154,23 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         return {entry: ", ".join(sorted(set(each))) for entry, each in texts.items()}
 
     def make_outline(self) -> Outline:
-        paths = (path for path, _ in _list_facts(self.catalog) if path[0] == "host" and len(path) != 3)
+        paths = (path for path, _ in _list_facts(self.catalog) if _is_grant(path))
         stamps = {path: self.stamps[path] for path in map(" ".join, paths)}
         return Outline(tuple(sorted(self.history)), self.horizon, stamps)
 
     def without_revoked(self, outline: Outline) -> Catalog:
-        """Return the catalog without the hosts and mappings that the version of ``outline`` has deleted."""
+        """Return the catalog without the hosts, mappings and tokens that the version of ``outline`` has deleted."""
 
         def is_kept(*parts: str) -> bool:
-            return not outline.has_deleted(path := " ".join(("host", *parts)), self.stamps[path])
+            return not outline.has_deleted(path := " ".join(parts), self.stamps[path])
 
         hosts = {
-            name: replace(host, mappings=frozenset(each for each in host.mappings if is_kept(name, *each)))
+            name: replace(host, mappings=frozenset(each for each in host.mappings if is_kept("host", name, *each)))
             for name, host in self.catalog.hosts.items()
-            if is_kept(name)
+            if is_kept("host", name)
         }
-        return replace(self.catalog, hosts=hosts)
+        tokens = {name: each for name, each in self.catalog.tokens.items() if is_kept(*_name_token(name, each))}
+        return replace(self.catalog, hosts=hosts, tokens=tokens)
 
     def _index_facts(self) -> dict[_Path, "_Fact"]:
         return {path: _Fact(self.stamps[" ".join(path)], value) for path, value in _list_facts(self.catalog)}
@@ -176,6 +179,16 @@ class CatalogVersion(Stored, frozen=True, dict=True):
 class _Fact(NamedTuple):
     stamp: Change
     value: Any
+
+
+def _is_grant(path: _Path) -> bool:
+    """Return True for a fact whose deletion is a revocation."""
+    return path[0] == "token" or (path[0] == "host" and len(path) != 3)
+
+
+def _name_token(name: str, token: ApiToken) -> _Path:
+    """Return the path of a token. Each secret has its own, so that its replacement deletes a fact."""
+    return "token", name, token.digest[:_TOKEN_ID_LENGTH]
 
 
 def _keeps_larger_value(path: _Path) -> bool:
@@ -226,6 +239,7 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
         yield from ((("kept", name, site), True) for site in sites)
     if catalog.witness is not None:
         yield ("setting", "witness"), catalog.witness
+    yield from ((_name_token(name, token), token) for name, token in catalog.tokens.items())
     for name, host in catalog.hosts.items():
         yield ("host", name), True
         yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
@@ -245,6 +259,8 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             catalog.schedules[name] = SnapshotSchedule(**{setting: values[setting,] for setting in _SCHEDULE_SETTINGS})
         elif kind == BACKUP and len(values) == 2:
             catalog.backups[name] = values["settings",]
+        elif kind == "token":
+            catalog.tokens[name] = max((facts[kind, name, *path] for path in values), key=lambda fact: fact.stamp).value
         elif kind == "kept":
             catalog.kept[name] = tuple(site for (site,) in values)
         elif kind == "volume" and len(values) == 3:

@@ -26,8 +26,8 @@ ResultT = TypeVar("ResultT")
 class CommandSpec(Generic[RequestT, ResultT]):
     """A command, such as ``volume add``. The JSON form of ``result`` is an object, which ``--json`` prints.
 
-    A command that is not ``is_read_only`` needs an administrator, is logged, and presents a plan. ``local_only``
-    restricts a command to the admin socket, because it takes a path or returns a secret.
+    A command that is not ``is_read_only`` needs an administrator, is logged, and presents a plan. One that
+    is read-only must return no secret, because a read-only token may run it.
     """
 
     name: str
@@ -35,4 +35,3 @@ class CommandSpec(Generic[RequestT, ResultT]):
     result: type[ResultT]
     _: KW_ONLY
     is_read_only: bool = False
-    local_only: bool = False

@@ -10,6 +10,7 @@ class GrantKind(StrEnum):
     """The kinds of grant, in the order of the listing."""
 
     TOKEN = "token"  # noqa: S105 - not a password
+    API = "api"
     ADMIN = "admin"
     WEB = "web"
     LINK = "link"

@@ -136,7 +136,7 @@ class HostListResult(Message, frozen=True):
     absent_site: str | None
 
 
-HOST_ADD = CommandSpec("host add", HostAddRequest, HostAddResult, local_only=True)
-HOST_SET = CommandSpec("host set", HostAddRequest, HostAddResult, local_only=True)
+HOST_ADD = CommandSpec("host add", HostAddRequest, HostAddResult)
+HOST_SET = CommandSpec("host set", HostAddRequest, HostAddResult)
 HOST_REMOVE = CommandSpec("host remove", HostRemoveRequest, HostRemoveResult)
 HOST_LIST = CommandSpec("host list", Request, HostListResult, is_read_only=True)

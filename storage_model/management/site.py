@@ -38,7 +38,7 @@ class SiteRemoveResult(Message, frozen=True):
     """The vaults whose tokens the old machine has."""
 
 
-SITE_REMOVE = CommandSpec("site remove", SiteRequest, SiteRemoveResult, local_only=True)
+SITE_REMOVE = CommandSpec("site remove", SiteRequest, SiteRemoveResult)
 
 
 class ListedSite(Message, frozen=True):
@@ -59,4 +59,4 @@ class SiteListResult(Message, frozen=True):
 
 
 SITE_LIST = CommandSpec("site list", Request, SiteListResult, is_read_only=True)
-SITE_REPLACE = CommandSpec("site replace", SiteRequest, SiteReplaceResult, local_only=True)
+SITE_REPLACE = CommandSpec("site replace", SiteRequest, SiteReplaceResult)

@@ -41,5 +41,5 @@ class WitnessResult(Message, frozen=True):
     unprotected: dict[str, str]
 
 
-WITNESS_SET = CommandSpec("witness set", WitnessSettings, WitnessResult, local_only=True)
+WITNESS_SET = CommandSpec("witness set", WitnessSettings, WitnessResult)
 WITNESS_REMOVE = CommandSpec("witness remove", Request, WitnessResult)

@@ -81,7 +81,7 @@ async def running_array(
         tasks = RunningTasks()
         services.push_async_callback(tasks.stop)
         tasks.add(asyncio.create_task(running.reloader.reopen_late_stores()))
-        await services.enter_async_context(_serve_api(running.array, management))
+        await services.enter_async_context(_serve_api(running, management))
         services.push_async_callback(management.stop)
         management.start()
         if testbed is not None:
@@ -109,17 +109,19 @@ def _open_on_testbed(source: ConfigSource, config: ArrayConfig, testbed: Testbed
 
 
 @asynccontextmanager
-async def _serve_api(array: Array, management: ManagementService) -> AsyncIterator[None]:
+async def _serve_api(running: RunningArray, management: ManagementService) -> AsyncIterator[None]:
     """Serve the HTTP API, which needs a state directory, until the block ends."""
-    if array.storage.state_dir is None:
+    if (state_dir := running.array.storage.state_dir) is None:
         yield
         return
     from target.management.services.api.server import ApiServer  # see import_deferred_modules
 
-    server = ApiServer(array, management)
+    server = ApiServer(management)
     try:
-        await server.listen_on_admin_socket(array.storage.state_dir / ADMIN_SOCKET)
-        yield
+        await server.listen_on_admin_socket(state_dir / ADMIN_SOCKET)
+        await server.start_tls_listener(running.reloader.config.api)
+        with running.reloader.following(server.follow):
+            yield
     finally:
         await server.stop()
 

@@ -23,6 +23,7 @@ from storage_model.options.toml_errors import explain_toml_error
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
+from target.configuration.api_listener import ApiListener
 from target.configuration.login import LoginConfig
 from target.configuration.monitoring import EventsConfig, WebConfig
 from target.configuration.pairs import PairConfig, check_pairs, describe_member
@@ -115,6 +116,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
     login_section: LoginConfig = field(name="login", default=LoginConfig())
     events: EventsConfig = EventsConfig()
     http: Annotated[WebConfig, RELOADABLE] = WebConfig()
+    api: Annotated[ApiListener | None, NOT_A_KEY] = None
     trace: Annotated[tuple[str, ...], NOT_A_KEY] = ()
     """The ``--trace`` destinations: ``cdb`` logs each SCSI command; any other value is the path of a pcapng file."""
 

@@ -50,7 +50,7 @@ def derive_config(written: ArrayConfig, record: SiteRecord, catalog: Catalog) ->
     access = (*derive_access_rules(catalog, config.serial), *config.access)
     if not access and (record.setup is not None or record.has_had_hosts):
         access = (AccessConfig(initiator=NOBODY, volumes=()),)
-    return replace(config, access=access, witness=config.witness or derive_witness(catalog.witness))
+    return replace(config, access=access, api=record.api, witness=config.witness or derive_witness(catalog.witness))
 
 
 def _refuse_keys(table: Table, *keys: str, fix: str = "") -> None:

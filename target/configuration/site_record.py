@@ -12,6 +12,7 @@ from storage_model.formats import Stored, Uint16, Unsigned
 from storage_model.management.catalog import VolumeSettings
 from storage_model.management.catalog_version import Change
 from storage_model.options.address import Address
+from target.configuration.api_listener import ApiListener
 from target.configuration.portals import DEFAULT_GROUP_TAG
 from target.configuration.volumes import Pending
 from target.network.key_pair import KeyPair
@@ -128,6 +129,7 @@ class SiteRecord(Stored, frozen=True):
     has_had_hosts: bool = False
     """True once a host was added. The array then stays closed to other initiators, even if the catalog is lost."""
     web_address: Address | None = None
+    api: ApiListener | None = None
     default_store: DefaultStore = DefaultStore()
     volumes: dict[str, VolumeRecord] = field(default_factory=dict)
 

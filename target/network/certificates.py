@@ -6,6 +6,7 @@ import re
 import secrets
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from storage_model.options.address import peer_address
@@ -63,6 +64,16 @@ def generate_self_signed(purpose: str, subject: "GeneralName") -> KeyPair:
         certificate.public_bytes(Encoding.PEM).decode(),
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode(),
     )
+
+
+def format_pinned_key(certificate: bytes) -> str:
+    """Return the value of curl's ``--pinnedpubkey`` for a DER ``certificate``."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    key = x509.load_der_x509_certificate(certificate).public_key()
+    digest = sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).digest()
+    return f"sha256//{base64.b64encode(digest).decode()}"
 
 
 def is_self_signed(certificate: bytes) -> bool:

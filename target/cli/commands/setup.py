@@ -160,6 +160,7 @@ def run_setup(args: argparse.Namespace) -> int:
     result = run_command(args)
     if is_service:
         ARRAY_SERVICE.start()
+        result["is_changed"] |= not result["is_running"]
         result |= {"is_running": True, "service": ARRAY_SERVICE.name}
     print(json.dumps(result, indent=2) if args.json else "\n".join(_format_result(result)))
     return 0

@@ -5,6 +5,7 @@ import time
 from typing import Any
 
 from storage_model.errors import UserError
+from storage_model.management.api_access import API_SET, ApiSetRequest, ApiSetResult
 from storage_model.management.configuration import (
     PORTAL_SET,
     STORE_SET,
@@ -43,6 +44,7 @@ from storage_model.management.site import (
     SiteRemoveResult,
     SiteReplaceResult,
 )
+from storage_model.protocol.management import DEFAULT_API_PORT
 from target.cli.array_view import format_table
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import LocalCommand
@@ -153,6 +155,12 @@ def _format_store(result: StoreSetResult) -> str:
     return f"{result.site} creates new volumes in {result.store}; to move an existing one, run pairvol volume move"
 
 
+def _format_api(result: ApiSetResult) -> str:
+    if result.listener is None:
+        return f"{result.site} serves its API only on the admin socket"
+    return f"{result.site} serves its API at {result.listener.url}; pairvol token add NAME prints a profile for it"
+
+
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", metavar="SITE", help="the site to change (default: this one)")
     setting = parser.add_mutually_exclusive_group(required=True)
@@ -167,6 +175,8 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
         help="accept this certificate of the other site, which site list --credentials shows there",
     )
     setting.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here, or off")
+    text = f"serve the API over TLS here (default port: {DEFAULT_API_PORT}), or off"
+    setting.add_argument("--api", metavar="IP[:PORT]", help=text)
     add_store_arguments(setting)
 
 
@@ -176,6 +186,10 @@ def _choose_setting(args: argparse.Namespace) -> Call[Any, Any]:
     if args.http is not None:
         address = None if args.http == "off" else args.http
         return Call(WEB_SET, _format_web_ui, lambda args: WebSetRequest(address, args.name))
+    if args.api is not None:
+        return Call(
+            API_SET, _format_api, lambda args: ApiSetRequest(None if args.api == "off" else args.api, args.name)
+        )
     if args.store is not None:
         return Call(STORE_SET, _format_store, lambda args: StoreSetRequest(args.store, site=args.name))
     if args.link_address is not None:
@@ -218,7 +232,7 @@ COMMANDS = [
     ),
     choosing_command(
         "site set",
-        "change a site's addresses, its web UI or its default store while hosts keep running",
+        "change a site's addresses, API, web UI or default store while hosts keep running",
         _choose_setting,
         _add_set_arguments,
         needs_chosen_site=lambda args: args.link_address is None or args.name is None,

@@ -59,6 +59,7 @@ _MAX_SUGGESTIONS = 3
 @handles(BACKUP_RESTORE)
 async def restore_backup(context: Context, request: BackupRestoreRequest) -> BackupRestoreResult:
     """Restore a recovery point in place, or as new volumes."""
+    _check_directory(context, request)
     for connection in connect(context, check_name(request.name, "NAME"), request.token):
         with connection as vault:
             if (point := await _find_point(vault, request)) is None:
@@ -69,9 +70,15 @@ async def restore_backup(context: Context, request: BackupRestoreRequest) -> Bac
     raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
 
 
+def _check_directory(context: Context, request: PromoteRequest) -> None:
+    if request.directory is not None:
+        context.require_local("--directory")
+
+
 @handles(BACKUP_PROMOTE)
 async def promote_backup(context: Context, request: PromoteRequest) -> BackupRestoreResult:
     """Serve a recovery point at the vault. The volumes are copies, so that no host write can endanger a point."""
+    _check_directory(context, request)
     vault = require_vault(context).vault
     if (point := await _find_point(vault, request)) is None:
         raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.health.facts import name_volume
-from storage_model.management.catalog import Catalog, Host, Reconfiguration, VolumeEntry
+from storage_model.management.catalog import ApiToken, Catalog, Host, Reconfiguration, VolumeEntry
 from storage_model.process.locations import SECRETS_DIRECTORY
 from target.management.execution.context import Context, PeerSession, PeerUnavailable, Site, Wait
 from target.management.reconcile.revocations import publish_outline
@@ -59,8 +59,16 @@ class CatalogChange:
 
     async def commit_hosts(self, hosts: Mapping[str, Host | None]) -> None:
         """Run :meth:`commit` for ``Catalog.with_hosts``, and update the witness at once if the peer is absent."""
-        context = self.context
         await self.commit(lambda catalog: catalog.with_hosts(hosts), HOSTS, *hosts)
+        await self._publish_revocations()
+
+    async def commit_token(self, name: str, token: ApiToken | None) -> None:
+        """Like :meth:`commit_hosts`, for ``Catalog.with_token``."""
+        await self.commit(lambda catalog: catalog.with_token(name, token))
+        await self._publish_revocations()
+
+    async def _publish_revocations(self) -> None:
+        context = self.context
         if self.absent_site and context.array.config.witness is not None:
             try:
                 await publish_outline(context.array, context.catalog)

@@ -74,7 +74,8 @@ async def show_config(context: Context, request: Request) -> JsonObject:
     return config_document(context.reloader.config)
 
 
-def _check_is_this_site(context: Context, site: str | None) -> None:
+def check_is_this_site(context: Context, site: str | None) -> None:
+    """Raise UserError if the operator has named a ``site``, and that is another one."""
     config = context.array.config
     if site is not None and config.find_serial(site, "SITE") != config.serial:
         raise UserError(f"this is {context.site}, not {site}", fix=f"run this command on the machine of {site}")
@@ -84,7 +85,7 @@ def _check_is_this_site(context: Context, site: str | None) -> None:
 async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetResult:
     """Make ``addresses`` the portals of this site."""
     _parse(request.addresses, default_port=0)  # do not refer the user to a site that would refuse them too
-    _check_is_this_site(context, request.site)
+    check_is_this_site(context, request.site)
     async with context.this_site():
         if (old := context.record.setup) is None:
             problem = f"the portals are set in {context.reloader.config.source}"
@@ -105,7 +106,7 @@ async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetR
 @handles(WEB_SET)
 async def set_web_ui(context: Context, request: WebSetRequest) -> WebSetResult:
     """Serve this site's web UI at ``address``, or stop serving it."""
-    _check_is_this_site(context, request.site)
+    check_is_this_site(context, request.site)
     address = None if request.address is None else parse_address(request.address, "--http")
     async with context.this_site():
         directory = SiteDirectory(context.reloader.files.state_dir)
@@ -125,7 +126,8 @@ async def set_web_ui(context: Context, request: WebSetRequest) -> WebSetResult:
 @handles(STORE_SET)
 async def set_default_store(context: Context, request: StoreSetRequest) -> StoreSetResult:
     """Choose the place for the stores of this site's new volumes. Existing volumes stay where they are."""
-    _check_is_this_site(context, request.site)
+    check_is_this_site(context, request.site)
+    context.require_local("--store")
     store = parse_default_store(request.store, request.ceph_conf, request.ceph_user)
     async with context.this_site():
         state_dir = context.reloader.files.state_dir

@@ -55,7 +55,7 @@ async def read_grants(context: Context, request: Request) -> list[Grant]:
     """Return the grants of this array, without ``sites``."""
     link, tokens = await _list_link_certificates(context), await _list_tokens(context)
     services = *_list_witness_credentials(context), *_list_vault_tokens(context)
-    return [*tokens, *link, *_list_accounts(context), *services, *_list_exports(context)]
+    return [*tokens, *link, *_list_api_tokens(context), *_list_accounts(context), *services, *_list_exports(context)]
 
 
 async def _list_tokens(context: Context) -> list[Grant]:
@@ -87,6 +87,16 @@ async def _list_link_certificates(context: Context) -> list[Grant]:
         for certificate, owner in owners.items()
         for _, expiry in list_expiry_dates({owner: [certificate]})
     ]
+
+
+def _list_api_tokens(context: Context) -> Iterator[Grant]:
+    if context.array.config.state_dir is None:
+        return
+    for name, token in context.catalog.version.catalog.tokens.items():
+        detail = "read-only token" if token.is_read_only else "administrator's token"
+        yield Grant(
+            GrantKind.API, name, detail, f"pairvol token add {name} --new-secret", f"pairvol token remove {name}"
+        )
 
 
 def _list_accounts(context: Context) -> Iterator[Grant]:

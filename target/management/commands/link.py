@@ -123,7 +123,9 @@ async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
     if peer.rpc is None:
         async with context.this_site():
             address = _parse_new_address(context, request.address, is_here=is_here)
-            await context.present(Plan((f"set the link address of {site} to {address}, at {context.site} only",)))
+            is_set = await context.run(has_address, _SiteAddressRequest(site, str(address)))
+            action = f"set the link address of {site} to {address}, at {context.site} only"
+            await context.present(Plan(() if is_set else (action,)))
             await context.run(set_listen if is_here else set_peer, _AddressRequest(str(address)))
         context.progress(f"changed at {context.site}; waiting for {other} to connect")
         await wait_until(lambda: peer.rpc is not None, CONNECT_WAIT_SECONDS)
@@ -131,8 +133,11 @@ async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
         async with context.both_sites() as session:
             address = _parse_new_address(context, request.address, is_here=is_here)
             await (context if is_here else session).run(check_address, _AddressRequest(str(address)))
-            await context.present(Plan((f"set the link address of {site} to {address}",)))
-            await _move_at_both_sites(context, session, str(address), is_here=is_here)
+            wanted = _SiteAddressRequest(site, str(address))
+            is_set = await context.run(has_address, wanted) and await session.run(has_address, wanted)
+            await context.present(Plan(() if is_set else (f"set the link address of {site} to {address}",)))
+            if not is_set:
+                await _move_at_both_sites(context, session, str(address), is_here=is_here)
     name = request.name or context.array.config.site or context.array.config.serial
     command = f"pairvol site set {name} --link-address {address}"
     return LinkMoveResult(site, str(address), None if is_complete else other, command)
@@ -191,6 +196,21 @@ async def _move_at_both_sites(context: Context, session: PeerSession, address: s
             await revert()
         raise error.followed_by("the address was not changed") from None
     await other.run(set_peer, _AddressRequest(address))
+
+
+class _SiteAddressRequest(Request, frozen=True):
+    site: str
+    address: str
+
+
+@step("link.has_address", is_read_only=True)
+async def has_address(context: Context, request: _SiteAddressRequest) -> bool:
+    """Return True if this array knows the address as the only one of the site, which may be itself or its peer."""
+    setup = require_setup(context)
+    address = _parse(request.address)
+    if request.site == context.site:
+        return setup.link_address == address
+    return setup.peer is not None and (setup.peer.address, setup.peer.second_address) == (address, None)
 
 
 @step("link.check_address", is_read_only=True)

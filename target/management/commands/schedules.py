@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 
 from storage_model.backup.periods import format_interval, parse_interval, parse_retention
 from storage_model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.management.backup import (
     BACKUP_ADD,
     BACKUP_LIST,
@@ -311,8 +311,8 @@ def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> Us
 def connect(context: Context, name: str | None, token: str | None) -> list[AbstractContextManager[VaultAccess]]:
     """Return the vault of ``token``, or else that of the backup ``name``, or else all known ones. Raises UserError."""
     if token is not None:
-        if not context.is_local:  # the token makes the array connect to any address
-            raise UserError("--vault works only on the array's machine", fix="run the command there")
+        if not context.is_administrator:  # the token makes the array connect to any address
+            raise UserError("--vault needs an administrator", fix="omit it", code=ErrorCode.FORBIDDEN)
         return [VaultClient(VaultToken.decode(token))]
     backups, service = context.catalog.version.catalog.backups, context.scheduler.vault_service
     sites = {each.token: each.vault for key, each in backups.items() if name not in backups or key == name}

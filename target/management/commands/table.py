@@ -4,6 +4,7 @@ from typing import Any, TypeVar
 
 from storage_model.protocol.management import command_path
 from target.management.commands import (
+    api_access,
     array_pairs,
     backup_restore,
     configuration,
@@ -28,6 +29,7 @@ _OperationT = TypeVar("_OperationT", bound=Operation | Intent[Any])
 _MODULES = (
     accept,
     add,
+    api_access,
     image_import,
     backup_restore,
     configuration,

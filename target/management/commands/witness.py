@@ -53,7 +53,11 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
             await site.run(check_not_hand_written, Request())
         action = f"test {', '.join(urls)} from both sites, and make it their witness"
         pause = "suspend automatic failover until both sites use it"
-        await context.present(Plan((action, pause) if context.array.config.witness else (action,)))
+        old = change.catalog.witness
+        is_same = old is not None and replace(old, keep_credentials=request.keep_credentials) == request
+        await context.present(
+            Plan() if is_same else Plan((action, pause) if context.array.config.witness else (action,))
+        )
         nonce = secrets.token_hex(16)
         try:
             failed = await context.run(test, _TestRequest(request, nonce))

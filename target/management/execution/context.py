@@ -152,6 +152,8 @@ class Context:
     _scheduler: "Scheduler | None"
     _intents: Intents | None
     _approval: _Approval | None = None  # None in a step, which the plan of its command covers
+    is_administrator: bool = True
+    """False for a read-only token."""
 
     @property
     def site(self) -> str:
@@ -204,6 +206,15 @@ class Context:
         plan.require_confirmation(is_forced=approval.is_forced)
         approval.is_granted = True
         approval.has_changes |= not plan.is_empty
+
+    def require_local(self, option: str) -> None:
+        """Raise UserError unless the command came through the admin socket, because ``option`` names a path or store.
+
+        Otherwise a token would give access to the files of the machine, and not only to the array.
+        """
+        if not self.is_local:
+            problem = f"{option} works only on the array's machine"
+            raise UserError(problem, fix="run the command there", code=ErrorCode.FORBIDDEN)
 
     def require_plan(self) -> None:
         """Raise RuntimeError if this is a command that has not passed :meth:`present`, and so must change nothing."""
@@ -386,9 +397,6 @@ class Operation(Protocol):
     @property
     def is_read_only(self) -> bool: ...
 
-    @property
-    def local_only(self) -> bool: ...
-
     async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
         """Check the arguments, run the operation, and return its encoded result. Raises UserError."""
 
@@ -407,10 +415,6 @@ class CommandHandler(Generic[RequestT, ResultT]):
     @property
     def is_read_only(self) -> bool:
         return self.spec.is_read_only
-
-    @property
-    def local_only(self) -> bool:
-        return self.spec.local_only
 
     async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
         """Run the command, and return its encoded result or, in a dry run, its plan."""
@@ -443,7 +447,6 @@ class Step(Generic[RequestT, ResultT]):
     result: type[ResultT]
     function: Callable[[Context, RequestT], Awaitable[ResultT]]
     is_read_only: bool
-    local_only: bool = False
     needs_lock: bool = True
 
     async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:

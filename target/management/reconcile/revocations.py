@@ -1,8 +1,8 @@
 """Revocations through the witness, from which a site that cannot reach its peer learns which hosts to lock out. [IO]
 
 Each array keeps an outline of its catalog at the witness. While the link is down, it reads the peer's outline and its
-own, which is newer after a restore from a backup. It deletes the hosts and mappings that either has deleted, as a
-change of its own. The witness never grants access, and has no secret.
+own, which is newer after a restore from a backup. It deletes the hosts, mappings and API tokens that either has
+deleted, as a change of its own. The witness never grants access, and has no secret.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ async def publish_outline(array: Array, catalog: SharedCatalog) -> None:
 
 async def _revoke(catalog: SharedCatalog, outline: Outline) -> None:
     if catalog.version.without_revoked(outline) != catalog.version.catalog:
-        log.warning("hosts: the witness shows removals that this site has missed; applying them")
+        log.warning("catalog: the witness shows revocations that this site has missed; applying them")
         await catalog.change(lambda _: catalog.version.without_revoked(outline))
 
 

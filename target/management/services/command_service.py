@@ -212,7 +212,8 @@ class ManagementService:
             raise UserError("the array is running too many commands", fix="try again later", code=ErrorCode.BUSY)
         running = RunningCommand(job)
         context = self.new_context(job.origin, is_local=caller.is_local, progress=running.report)
-        task = self._spawn(self._run_job(command, replace(context, job=job), arguments))
+        context = replace(context, job=job, is_administrator=not caller.is_read_only)
+        task = self._spawn(self._run_job(command, context, arguments))
         task.add_done_callback(running.end)
         try:
             yield running
@@ -223,15 +224,9 @@ class ManagementService:
     def _authorize(self, command: Operation, job: Job, caller: Caller) -> None:
         """Log the attempt and raise UserError unless ``caller`` may run ``command``."""
         if caller.is_read_only and not command.is_read_only:
-            reason = "needs an administrator"
+            self._array.command_log.log_refusal(job.command, job.origin, "it needs an administrator")
             fix = "use a token that is not read-only, or run it on the array's machine"
-        elif command.local_only and not caller.is_local:
-            reason = "takes a path or prints a secret"
-            fix = "run it on the array's machine"
-        else:
-            return
-        self._array.command_log.log_refusal(job.command, job.origin, f"it {reason}")
-        raise UserError(f"{command.name} {reason}", fix=fix, code=ErrorCode.FORBIDDEN)
+            raise UserError(f"{command.name} needs an administrator", fix=fix, code=ErrorCode.FORBIDDEN)
 
     async def _run_job(self, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
         if not command.is_read_only:

@@ -95,7 +95,7 @@ def run_command(args: argparse.Namespace) -> JsonObject:
     """Run the command ``args.verb`` and return its result. Raises UserError or OSError."""
     state_dir = default_state_dir() if args.state_dir is None else Path(os.path.abspath(args.state_dir))
     if args.verb == "site token":
-        return commands.issue_token(state_dir)
+        return commands.issue_token(state_dir) | {"is_changed": True}
     if args.verb == "init":
         target_name = None if args.target_name is None else check_iqn(args.target_name, "--target-name")
         options = replace(_site_options(args), target_name=target_name)

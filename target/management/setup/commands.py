@@ -33,7 +33,7 @@ from target.management.setup.site_directory import (
     find_shared_target_name,
     name_target,
 )
-from target.management.setup.vault_settings import set_up_vault
+from target.management.setup.vault_settings import load_settings, set_up_vault
 from target.replication.link.tls import generate_certificate
 
 ARRAY_JOIN_TIMEOUT_SECONDS = 60.0
@@ -74,7 +74,8 @@ class _Site:
             web_address=options.http or self.stored.web_address,
             default_store=options.default_store or self.stored.default_store,
         )
-        if not is_stopped and self.record != self.stored:
+        self.is_changed = self.record != self.stored
+        if not is_stopped and self.is_changed:
             fix = (
                 "stop it to change its name or addresses" if self.setup != self.stored.setup else "use pairvol site set"
             )
@@ -152,6 +153,7 @@ class _Site:
             "http_password_file": str(state_dir / SECRETS_DIRECTORY / WEB_PASSWORD) if has_password else None,
             "witness": [] if witness is None else list(witness.endpoints),
             "is_running": not self.is_stopped,
+            "is_changed": self.is_changed,
             **more,
         }
 
@@ -205,6 +207,7 @@ def _set_witness(site: _Site, witness: WitnessSettings) -> None:
     if site.setup.peer is not None or not site.is_stopped:
         fix = "stop the array first" if site.setup.peer is None else "run pairvol witness set"
         raise UserError(f"{site.setup.site} has other witness settings", fix=f"to change them, {fix}")
+    site.is_changed = True
     catalog = replace(version.catalog, witness=witness)
     site.directory.save_catalog(version.commit(catalog, secrets.token_hex(6), time.time()))
 
@@ -222,7 +225,9 @@ def init_vault(state_dir: Path, options: SiteOptions, port: int | None, keep: st
         local_port = listen_port or port or VAULT_PORT
         if local_port in (site.setup.link_address.port, site.setup.portals[0].port):
             raise UserError(f"the site already uses port {local_port}", fix="choose another --vault-port")
+        old_settings = load_settings(directory)
         settings = set_up_vault(directory, site.setup, port, listen_port, keep, is_stopped=is_stopped)
+        site.is_changed |= settings != old_settings
         if is_stopped:
             site.save()
         token = settings.token
@@ -264,6 +269,7 @@ async def join(
             reason = _explain_unused_replacement(site, token, options.name)
             return site.describe(peer_site=token.issuer, status="unchanged", reason=reason, volumes=[])
         await _confirm_overwriting(site, files, is_forced=is_forced)
+        site.is_changed = True
         site.joins = replace(site.joins, pending_token=token.encode(), files=files or site.joins.files)
         try:
             reply = await _redeem_with_stored_key(site, token)

@@ -30,6 +30,7 @@ COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
     "scripts/README.md": 1,
+    "target/docs/api.md": 3,
     "target/docs/volumes.md": 1,
     "tests/README.md": 1,
 }

@@ -74,6 +74,8 @@ INVOCATIONS = (
     Invocation("swap-to", "pair swap log --to paris"),
     Invocation("swap-active-active", "pair swap db --to paris"),
     Invocation("portal", "site set --portal 127.0.0.1 127.0.0.3"),
+    Invocation("token-add", "token add ops"),
+    Invocation("token-remove", "token remove ops", prepare=("token add ops",)),
     Invocation("rekey-link", "site rekey link"),
     Invocation("witness-remove", "witness remove --force"),
     Invocation("cci-split", "cci pairsplit log"),

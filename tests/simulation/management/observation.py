@@ -47,6 +47,8 @@ async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State
             state[f"replicas of {name}"] = "differ" if verification.status else "equal"
     schedules = (await _query(world, "snapshot schedule", site))["schedules"]
     state["schedules"] = " ".join(each["name"] for each in schedules)
+    grants = (await _query(world, "site list --credentials", site))["grants"]
+    state["tokens"] = " ".join(f"{each['name']} {sorted(each['sites'])}" for each in grants if each["kind"] == "api")
     stores = sorted(world.sites[site].disk.root.glob("*.img"))
     state["files with data"] = " ".join(path.name for path in stores if FileImage.read(path).extents)
     return state

@@ -281,7 +281,7 @@ async def _listen_on_admin_socket(server: ApiServer, path: Path) -> None:
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, EOFError):
-            await server._serve(Client(reader, writer, "", lambda: None))
+            await server._serve(Client(reader, writer, "", lambda: True))
         writer.close()
 
     path.touch()

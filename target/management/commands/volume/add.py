@@ -140,12 +140,10 @@ def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
         values["size"] = str(parse_volume_size(request.size, "size", "--{key} {value}"))
     stores = [_OPTION_NAMES[key] for key in ("file", "nbd", "rbd") if key in keys]
     paths = [path for path in (request.file, request.ceph_conf) if path is not None]
+    if stores or paths:
+        context.require_local(stores[0] if stores else "--ceph-conf")
     for is_invalid, message in (
         (stores[1:], f"{' and '.join(stores)} are different backing stores; give only one"),
-        (
-            (stores or paths) and not context.is_local,
-            "--file, --nbd and --rbd work only on the array's machine; run the command there",
-        ),
         (not all(map(os.path.isabs, paths)), "--file and --ceph-conf must be absolute paths"),
         (
             request.write_protected and not stores,

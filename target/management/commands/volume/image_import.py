@@ -53,8 +53,9 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
 
 
 async def _check_options(context: Context, request: VolumeAddRequest, source: Path) -> None:
-    if not (context.is_local and source.is_absolute()):
-        raise UserError("--from works only on the array's machine", fix="run the command there")
+    context.require_local("--from")
+    if not source.is_absolute():
+        raise UserError("--from must be an absolute path")
     if excluded := [key for key in _EXCLUDED_KEYS if getattr(request, key)]:
         raise UserError(f"--from cannot be combined with --{min(excluded).replace('_', '-')}", fix="omit one of them")
     if open_volume(context, request.name).config is not None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.errors import ErrorCode, UnknownName, UserError, suggest_name
 from storage_model.health.group_advice import find_resync_tear
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
@@ -184,7 +184,8 @@ async def check_source(context: Context, request: _PairRequest) -> str:
 
 
 def _refuse_file(site: str) -> UserError:
-    return UserError(f"--file works only on the machine of {site}", fix="run the command there, or omit --file")
+    problem = f"--file works only on the machine of {site}"
+    return UserError(problem, fix="run the command there, or omit --file", code=ErrorCode.FORBIDDEN)
 
 
 def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairConfig]:

@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Mapping
 from http import HTTPStatus
 from pathlib import Path
 
-from storage_model.errors import ErrorCode, UserError
+from storage_model.errors import ErrorCode, UserError, fix_for_listening
 from storage_model.formats import decode_json, encode_json
+from storage_model.management.catalog import ApiToken
 from storage_model.management.progress import Progress
 from storage_model.protocol.management import (
     HTTP_STATUSES,
@@ -25,12 +26,14 @@ from storage_model.protocol.management import (
     JsonObject,
     StreamLine,
 )
-from target.array.array import Array
+from target.configuration.api_listener import ApiListener
+from target.configuration.config import ArrayConfig
 from target.management.commands.table import COMMANDS_BY_PATH
 from target.management.services.api.openapi import encode_openapi
 from target.management.services.command_service import Caller, ManagementService, RunningCommand
 from target.network.http import HttpError, HttpServerStream, RequestHead
 from target.network.listener import Client, Listener
+from target.network.tls import create_context
 from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 
 log = logging.getLogger("pairvol.management")
@@ -44,11 +47,47 @@ _COMMON_HEADERS = {"Cache-Control": "no-store"}
 class ApiServer:
     """The listeners of the API."""
 
-    def __init__(self, array: Array, service: ManagementService) -> None:
-        self._array = array
+    def __init__(self, service: ManagementService) -> None:
+        context = service.new_context("the API")
+        self._array = context.array
+        self._catalog = context.catalog
         self._service = service
         self._local = Listener("admin socket", self._serve, lambda: None)
         self._socket_path: Path | None = None
+        self._tls = create_context(is_server=True)
+        self._remote = Listener("API", self._serve, lambda: self._tls)
+        self._configured: ApiListener | None = None
+        self._listening: ApiListener | None = None
+
+    async def start_tls_listener(self, settings: ApiListener | None) -> None:
+        """Listen as ``settings`` say. A failure is only logged, and each reload tries again."""
+        self._configured = settings
+        try:
+            await self._listen_with_tls(settings)
+        except UserError as error:
+            log.error("%s; then run pairvol config reload", error)
+
+    async def follow(self, config: ArrayConfig) -> None:
+        """Make the TLS listener match a reloaded configuration. Raises UserError only if its settings are new."""
+        if config.api != self._configured:
+            await self._listen_with_tls(config.api)
+        await self.start_tls_listener(config.api)
+
+    async def _listen_with_tls(self, settings: ApiListener | None) -> None:
+        if settings == self._listening:
+            return
+        self._remote.stop_listening()
+        self._listening = None
+        if settings is None:
+            return
+        try:
+            self._tls = create_context(is_server=True, own=settings.key_pair)
+            await self._remote.listen(settings.listen)
+        except OSError as error:
+            problem = f"API: cannot listen at {settings.listen}: {error.strerror or error}"
+            raise UserError(problem, fix=fix_for_listening(error)) from None
+        self._listening = settings
+        log.info("API: listening at https://%s", settings.listen)
 
     async def listen_on_admin_socket(self, path: Path) -> None:
         """Serve the local administrators at ``path``. A failure is only logged, because hosts do not depend on it."""
@@ -64,6 +103,7 @@ class ApiServer:
         if self._socket_path is not None:
             remove_socket(self._socket_path)
         await self._local.stop()
+        await self._remote.stop()
 
     async def _serve(self, client: Client) -> None:
         http = HttpServerStream(client.reader, client.writer)
@@ -100,7 +140,22 @@ class ApiServer:
                 await _respond_at_end(client, http, running)
 
     def _authenticate(self, client: Client, head: RequestHead) -> Caller:
-        return Caller(find_peer_user(client.writer.get_extra_info("socket")), is_local=True)
+        """Return the sender of a request. Raises UserError if it is remote, and has no valid token."""
+        if not client.host:
+            return Caller(find_peer_user(client.writer.get_extra_info("socket")), is_local=True)
+        if self._listening is None:
+            raise EOFError  # the connection has outlived its listener
+        scheme, _, secret = head.headers.get("authorization", "").partition(" ")
+        digest = ApiToken.hash_secret(secret.strip())  # the time of a comparison of digests reveals no secret
+        for name, token in self._catalog.version.catalog.tokens.items():
+            if token.digest == digest and scheme.lower() == "bearer":
+                return Caller(f"token {name} from {client.host}", is_read_only=token.is_read_only)
+        self._array.command_log.log_refusal("an API request", client.host, "it has no valid token")
+        raise UserError(
+            "the token is missing, wrong or revoked",
+            fix="send the header Authorization: Bearer TOKEN, with a token from pairvol token add",
+            code=ErrorCode.UNAUTHORIZED,
+        )
 
     def _check_session(self, head: RequestHead) -> None:
         """Raise UserError if the request is meant for the array of an iSCSI session, and that is another one."""

@@ -13,6 +13,7 @@ import pytest
 from storage_model.management import catalog_version
 from storage_model.management.catalog import (
     Account,
+    ApiToken,
     Catalog,
     Creation,
     Host,
@@ -238,3 +239,33 @@ def test_concurrent_growths_keep_the_larger_size_and_do_not_override_a_removal()
     smaller = common.commit(common.catalog.with_size("db", 1024), "smaller", 2.0)
     merged = larger.merge(smaller).merge(removed)
     assert merged.catalog.volumes == {"db": replace(entry, removal=Removal()).with_size(2048)}
+
+
+def _with_token(version: CatalogVersion, secret: str | None, nonce: str) -> CatalogVersion:
+    token = None if secret is None else ApiToken(ApiToken.hash_secret(secret))
+    return version.commit(version.catalog.with_token("alice", token), nonce)
+
+
+def test_merge_never_revives_a_revoked_or_replaced_token() -> None:
+    base = _with_token(CatalogVersion(), "old", "a")
+    other = base.commit(base.catalog.with_hosts({"iqn.a": Host()}), "b")
+    for secret in (None, "new"):
+        changed = _with_token(base, secret, "c")
+        assert changed.merge(other).catalog.tokens == other.merge(changed).catalog.tokens == changed.catalog.tokens
+
+
+def test_concurrent_replacements_of_a_token_keep_one() -> None:
+    base = _with_token(CatalogVersion(), "old", "a")
+    first = _with_token(base, "first", "b")
+    second = _with_token(base, "second", "c")
+    assert first.merge(second).digest == second.merge(first).digest
+    assert first.merge(second).catalog.tokens == second.catalog.tokens
+    assert first.merge(first.merge(second)).catalog.tokens == second.catalog.tokens
+
+
+def test_replacement_that_arrives_through_the_witness_ends_only_the_old_token() -> None:
+    base = _with_token(CatalogVersion(), "old", "a")
+    replaced = _with_token(base, "new", "b")
+    informed = base.commit(base.without_revoked(replaced.make_outline()), "c")
+    assert informed.catalog.tokens == {}
+    assert informed.merge(replaced).catalog.tokens == replaced.catalog.tokens

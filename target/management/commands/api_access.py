@@ -1,0 +1,154 @@
+"""The commands ``token add``, ``token remove`` and ``site set --api``. [IO]
+
+The catalog has only the digest of a token. Both sites therefore accept it, and neither can reveal it.
+"""
+
+import asyncio
+import errno
+import os
+import secrets
+import socket
+import ssl
+from contextlib import suppress
+from dataclasses import replace
+
+from storage_model.errors import UserError, fix_for_listening
+from storage_model.management.api_access import (
+    API_SET,
+    TOKEN_ADD,
+    TOKEN_REMOVE,
+    ApiSetRequest,
+    ApiSetResult,
+    ApiSite,
+    TokenAddRequest,
+    TokenAddResult,
+    TokenRemoveRequest,
+    TokenRemoveResult,
+)
+from storage_model.management.catalog import ApiToken
+from storage_model.management.command import Request
+from storage_model.management.plan import Plan
+from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.protocol.management import DEFAULT_API_PORT
+from target.array.portals import list_portals
+from target.configuration.api_listener import ApiListener
+from target.configuration.volumes import check_name
+from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.configuration import check_is_this_site
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.setup.greeting import format_fingerprint
+from target.management.setup.site_directory import check_is_local
+from target.network.certificates import format_pinned_key, generate_service_certificate
+
+MAX_TOKENS = 256
+_TOKEN_PREFIX = "pa1"  # noqa: S105 - not a secret
+_TOKEN_BYTES = 20
+
+
+@handles(TOKEN_ADD)
+async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResult:
+    """Create a token for the API of both sites, unless it exists. Its secret is returned only once."""
+    name = check_name(request.name, "NAME")
+    async with changing_catalog(context, needs_peer=False) as change:
+        old = change.catalog.tokens.get(name)
+        is_read_only = request.read_only or (old is not None and old.is_read_only)
+        is_new = old is None or request.new_secret
+        if old is None and len(change.catalog.tokens) >= MAX_TOKENS:
+            raise UserError(f"there are {MAX_TOKENS} tokens, which is the limit", fix="remove one first")
+        if old is not None and not is_new and is_read_only != old.is_read_only:
+            raise UserError(f"token {name} is an administrator's", fix="to replace it, add --new-secret")
+        sites = await _list_listeners(change)
+        action = f"{'add' if old is None else 'replace'} the {'read-only' if is_read_only else 'administrator'} token"
+        await context.present(Plan((f"{action} {name}",) if is_new else ()))
+        secret = None
+        if is_new:
+            secret = _TOKEN_PREFIX + secrets.token_hex(_TOKEN_BYTES)
+            try:
+                await change.commit_token(name, ApiToken(ApiToken.hash_secret(secret), is_read_only))
+            except Unfinished as error:  # a repetition could not return the secret
+                context.note(f"warning: {error}")
+    return TokenAddResult(name, is_read_only, secret, sites, change.absent_site)
+
+
+@handles(TOKEN_REMOVE)
+async def remove_token(context: Context, request: TokenRemoveRequest) -> TokenRemoveResult:
+    """Revoke a token at both sites, if it exists. Commands that it has started continue."""
+    name = check_name(request.name, "NAME")
+    async with changing_catalog(context, needs_peer=False) as change:
+        has_existed = name in change.catalog.tokens
+        await context.present(Plan((f"revoke the token {name}",) if has_existed else ()))
+        if has_existed:
+            await change.commit_token(name, None)
+    return TokenRemoveResult(name, has_existed, tuple(sorted(change.catalog.tokens)), change.absent_site)
+
+
+async def _list_listeners(change: CatalogChange) -> tuple[ApiSite, ...]:
+    found = []
+    for site in change.sites:
+        with suppress(PeerUnavailable):
+            found.append(await site.run(describe_listener, Request()))
+    return tuple(each for each in found if each is not None)
+
+
+@step("api.describe", is_read_only=True)
+async def describe_listener(context: Context, request: Request) -> ApiSite | None:
+    if (api := context.record.api) is None:
+        return None
+    pem = api.key_pair.certificate
+    certificate = ssl.PEM_cert_to_DER_cert(pem)
+    pinned_key = await asyncio.to_thread(format_pinned_key, certificate)
+    return ApiSite(context.site, f"https://{api.address}", format_fingerprint(certificate), pinned_key, pem)
+
+
+@handles(API_SET)
+async def set_listener(context: Context, request: ApiSetRequest) -> ApiSetResult:
+    """Serve this site's API over TLS at an address, or stop that. Another IP address gets a new certificate."""
+    check_is_this_site(context, request.site)
+    async with context.this_site():
+        old = context.record.api
+        new = None if request.address is None else await _plan_listener(context, request.address)
+        action = "stop the API's TLS listener" if new is None else f"serve the API at https://{new.address}"
+        await context.present(Plan(() if new == old else (action,)))
+        await context.change_record(lambda record: replace(record, api=new))
+        return ApiSetResult(context.site, await context.run(describe_listener, Request()))
+
+
+async def _plan_listener(context: Context, text: str) -> ApiListener:
+    """Return the settings for the address ``text``. Raises UserError if this machine cannot listen there."""
+    old = context.record.api
+    setup = context.record.setup
+    address = _parse_address(text)
+    listen = address if setup is None else setup.localize(address)
+    if is_wildcard_address(address.host):
+        listen = address
+        address = Address(split_address(list_portals(context.array)[0].address).host, address.port)
+    await asyncio.to_thread(check_is_local, listen.host, "--api")
+    if old is None or old.listen.port != listen.port:
+        await asyncio.to_thread(_check_port_is_free, listen)
+    if old is not None and old.address.host == address.host:
+        return ApiListener(address, listen, old.key_pair)
+    try:
+        return ApiListener(address, listen, await asyncio.to_thread(generate_service_certificate, "API", address.host))
+    except ValueError:
+        raise UserError(f"--api {text[:80]!a}: a certificate cannot have that name", fix="give an IP address") from None
+
+
+def _parse_address(text: str) -> Address:
+    label = f"--api {text[:80]!r}"
+    try:
+        address = split_address(text, DEFAULT_API_PORT, brackets=True)
+    except ValueError as error:
+        raise UserError(f"{label}: {error}", fix="give an address of the site, such as 192.0.2.1, or off") from None
+    if not address.port:
+        raise UserError(f"{label}: clients cannot connect to port 0", fix=f"omit the port to use {DEFAULT_API_PORT}")
+    return address
+
+
+def _check_port_is_free(address: Address) -> None:
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    try:
+        socket.create_server(address, family=family).close()
+    except OSError as error:
+        if error.errno in (errno.EADDRINUSE, errno.EACCES):
+            problem = f"--api {address}: cannot listen: {os.strerror(error.errno)}"
+            raise UserError(problem, fix=fix_for_listening(error)) from None

@@ -1,0 +1,160 @@
+"""The TLS listener of the API, and its tokens."""
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite, ManagedSites, run_module
+from storage_model.errors import ErrorCode, UserError
+from storage_model.options.address import split_address
+from storage_model.protocol.management import OPENAPI_PATH, JsonObject
+from target.api.client import ApiClient
+from target.harness.waiting import wait_until
+from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
+from target.network.dialer import dial
+from target.network.http import HttpClientStream
+from tests.support.api import connect_api, enable_api
+
+HOST = "iqn.2026-11.org.example:node"
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[ManagedSite]:
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    yield await site.start()
+    await site.stop()
+
+
+async def add_token(site: ManagedSite, name: str, **options: bool) -> str:
+    return (await site.manage("token add", name=name, **options))["token"]
+
+
+async def find_error(api: ApiClient, command: str = "health", **arguments: object) -> ErrorCode | None:
+    try:
+        await api.run(command, arguments)
+    except UserError as error:
+        return error.code
+    return None
+
+
+def read_secrets(site: ManagedSite) -> dict[str, str]:
+    return {file.name: file.read_text() for file in (site.state / "secrets").iterdir()}
+
+
+async def send(listener: JsonObject, method: str, path: str, headers: dict[str, str]) -> tuple[int, bytes]:
+    dialed = await dial(split_address(listener["url"].removeprefix("https://")), None)
+    with closing(dialed.writer):
+        http = HttpClientStream(dialed.reader, dialed.writer)
+        status = await http.request(method, path, headers, b'{"name": "db", "size": "1M"}')
+        response = status, await http.read_body(1 << 20)
+        dialed.writer.transport.abort()
+    return response
+
+
+async def test_request_without_a_valid_token_changes_and_reveals_nothing(site: ManagedSite) -> None:
+    listener = await enable_api(site)
+    valid = await add_token(site, "valid")
+    revoked = await add_token(site, "revoked")
+    await site.manage("token remove", name="revoked")
+    digest = json.loads(read_secrets(site)["catalog.json"])["catalog"]["tokens"]["valid"]["digest"]
+    before = read_secrets(site)
+    wrong = "Bearer", f"Bearer {revoked}", f"Bearer {digest}", f"Bearer {valid[:-1]}", f"Basic {valid}", valid
+    requests: list[tuple[str, str, dict[str, str]]]
+    requests = [("POST", path, {}) for path in (*COMMANDS_BY_PATH, "/", f"/v1/volume/add?token={valid}")]
+    requests += [(method, OPENAPI_PATH, {}) for method in ("GET", "OPTIONS", "DELETE")]
+    requests += [("POST", "/v1/volume/add", {"Authorization": each}) for each in wrong]
+    ((status, body),) = {await send(listener, *request) for request in requests}
+    assert (status, json.loads(body)["code"]) == (401, "unauthorized")
+    assert read_secrets(site) == before and (await site.manage("volume list"))["volumes"] == []
+    assert (await send(listener, "POST", "/v1/volume/add", {"Authorization": f"Bearer {valid}"}))[0] == 200
+    assert valid not in site.log + "".join(read_secrets(site).values())
+
+
+async def test_read_only_token_changes_nothing_and_sees_no_secret(site: ManagedSite) -> None:
+    listener = await enable_api(site)
+    await site.manage("volume add", name="db", size="1M")
+    host = await connect_api(listener, await add_token(site, "admin")).run("host add", {"name": HOST, "mutual": True})
+    viewer = connect_api(listener, await add_token(site, "viewer", read_only=True))
+    seen = ""
+    for name, command in COMMANDS.items():
+        if command.is_read_only:
+            with suppress(UserError):  # it needs arguments
+                seen += json.dumps(await viewer.run(name, {}))
+        else:
+            assert await find_error(viewer, name, dry_run=True) is ErrorCode.FORBIDDEN, name
+    secrets = host["chap"]["secret"], host["mutual"]["secret"], "PRIVATE KEY", "pa1", site.settings["token"]
+    assert HOST in seen and "viewer" in seen and not [each for each in secrets if each in seen]
+    assert await find_error(viewer, "backup list", token="pb1") is ErrorCode.FORBIDDEN
+
+
+async def test_token_cannot_name_a_path_or_a_store_of_the_machine(site: ManagedSite, tmp_path: Path) -> None:
+    api = connect_api(await enable_api(site), await add_token(site, "admin"))
+    path = str(tmp_path / "disk.img")
+    stores = {"file": path}, {"image": path}, {"nbd": "nbd://127.0.0.1"}, {"rbd": "a/b"}, {"ceph_conf": path}
+    for store in stores:
+        assert await find_error(api, "volume add", name="db", size="1M", **store) is ErrorCode.FORBIDDEN, store
+    assert await find_error(api, "site set --store", store=str(tmp_path)) is ErrorCode.FORBIDDEN
+    for command in ("backup restore", "backup promote"):
+        assert await find_error(api, command, name="db", directory=str(tmp_path)) is ErrorCode.FORBIDDEN
+
+
+async def test_listener_follows_site_set_and_survives_a_restart(site: ManagedSite) -> None:
+    token = await add_token(site, "admin")
+    first = await enable_api(site)
+    assert not (await site.manage("site set --api", address=first["url"].removeprefix("https://")))["is_changed"]
+    with pytest.raises(UserError, match="Address already in use"):
+        await site.manage("site set --api", address=f"127.0.0.1:{site.options.iscsi_port}")
+    await site.kill()
+    await site.start()
+    assert await find_error(connect_api(first, token)) is None
+    assert await find_error(connect_api(first | {"fingerprint": "00" * 16}, token)) is ErrorCode.UNREACHABLE
+    second = await enable_api(site)
+    assert await find_error(connect_api(first, token)) is ErrorCode.UNREACHABLE
+    assert (await connect_api(second, token).run("site set --api", {"address": None}))["is_changed"]
+    assert await find_error(connect_api(second, token)) is ErrorCode.UNREACHABLE
+
+
+async def test_new_secret_ends_the_old_one_and_keeps_the_role(site: ManagedSite) -> None:
+    listener = await enable_api(site)
+    old = await add_token(site, "viewer", read_only=True)
+    assert await add_token(site, "viewer") is None
+    new = connect_api(listener, await add_token(site, "viewer", new_secret=True))
+    assert await find_error(connect_api(listener, old)) is ErrorCode.UNAUTHORIZED
+    assert (await find_error(new), await find_error(new, "config reload")) == (None, ErrorCode.FORBIDDEN)
+
+
+@pytest.mark.slow
+async def test_printed_profile_manages_both_sites_and_survives_the_loss_of_one(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await enable_api(sites.berlin)
+        await enable_api(sites.paris)
+        profile = tmp_path / "profile.toml"
+        profile.touch(0o600)
+        profile.write_text((await sites.berlin.cli("token", "add", "alice")).output)
+        remote = "target", "--profile", str(profile)
+        reloaded = await run_module(*remote, "-a", "paris", "config", "reload")
+        assert reloaded.output.startswith("paris: configuration reloaded"), reloaded
+        await sites.berlin.kill()
+        listed = await run_module(*remote, "host", "list")
+        assert listed.status == 0 and "cannot connect to berlin" in listed.error and "no hosts" in listed.output
+        assert (await run_module(*remote, "-a", "berlin", "host", "list")).status == 3
+
+
+@pytest.mark.slow
+async def test_revocation_reaches_a_disconnected_site_through_the_witness(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path) as sites:
+        api = connect_api(await enable_api(sites.paris), await add_token(sites.berlin, "alice"))
+        assert await find_error(api) is None
+        await sites.paris.kill()
+        assert (await sites.berlin.manage("token remove", name="alice"))["absent_site"] == "paris"
+        await sites.berlin.kill()
+        await sites.paris.start()
+
+        async def is_revoked() -> bool:
+            return await find_error(api) is ErrorCode.UNAUTHORIZED
+
+        await wait_until(is_revoked)

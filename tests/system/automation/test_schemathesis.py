@@ -1,0 +1,32 @@
+"""schemathesis generates valid and invalid requests from the OpenAPI document, and sends them to the TLS API."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from scripts.harness.managed_sites import ManagedSites
+from storage_model.protocol.management import OPENAPI_PATH
+from target.harness.processes import run_to_end
+from tests.support.api import connect_api, enable_api
+
+CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance,ignored_auth"
+EXCLUDED_PATHS = ("/v1/site/set/api", "/v1/site/remove")
+"""A successful request would end the listener or the link, and leave nothing to test."""
+
+
+async def test_no_request_causes_a_server_error(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
+    async with ManagedSites(tmp_path) as sites:
+        await sites.berlin.manage("volume add", name="0", size="1M", mode="active/active")  # a frequent example
+        listener = await enable_api(sites.berlin)
+        token = (await sites.berlin.manage("token add", name="fuzzer"))["token"]
+        (certificate := tmp_path / "api.pem").write_text(listener["certificate"])
+        command = [
+            *("env", f"--chdir={tmp_path}", require_tool("schemathesis"), "run", listener["url"] + OPENAPI_PATH),
+            *(f"--tls-verify={certificate}", f"--header=Authorization: Bearer {token}", f"--checks={CHECKS}"),
+            *("--phases=coverage,fuzzing", "--max-examples=15", "--seed=1", "--request-timeout=120", "--no-color"),
+            *(f"--exclude-path={path}" for path in EXCLUDED_PATHS),
+        ]
+        done = await run_to_end(command, 900)
+        print(done.output[-2000:])
+        assert done.status == 0, done.output + done.error
+        await connect_api(listener, token).run("health", {})
+        assert "internal error" not in sites.berlin.log + sites.paris.log
