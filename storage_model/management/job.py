@@ -6,19 +6,22 @@ from storage_model.management.progress import Progress
 
 
 class JobInfo(Message, frozen=True):
-    """A running command. ``started_at`` is in Unix seconds, and ``progress`` is its latest report, if it has one."""
+    """A running command, or long work that the array does by itself, such as a resync.
+
+    ``started_at`` is in Unix seconds, or None if it is unknown. ``progress`` is the latest report, if there is one.
+    """
 
     id: int
     command: str
     origin: str
-    started_at: float
+    started_at: float | None
     progress: Progress | None
     has_lock: bool
     is_cancelled: bool
 
 
 class JobList(Message, frozen=True):
-    """The jobs of one site, oldest first."""
+    """The jobs of one site: its commands, oldest first, and then its own work."""
 
     site: str
     jobs: tuple[JobInfo, ...]

@@ -41,7 +41,7 @@ NOUNS = {
     "witness": "run the witness, or change the one that the sites use",
     "token": "give other machines access to the API",
     "config": "show, check and reload the configuration",
-    "job": "list and cancel running commands",
+    "job": "list and cancel running commands and other long work",
     "cci": "control pairs with the commands, tables and exit statuses of Hitachi's CCI",
 }
 """The help text of the first word of each two-word command."""

@@ -11,7 +11,7 @@ from target.cli.progress_view import format_progress
 
 _CANCEL_EPILOG = """\
 The job's changes so far stay, as after a crash, and repeating its command completes them. A copy that it has started
-continues; pairvol pair split stops that.
+continues. For a copy, a restore or a backup, the error names the command that stops it.
 """
 
 
@@ -24,7 +24,7 @@ def _describe_state(job: JobInfo) -> str:
 def _format_list(result: JobList) -> str:
     rows = [("ID", "STARTED", "COMMAND", "BY", "STATE")]
     for job in result.jobs:
-        started = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(job.started_at))
+        started = "-" if job.started_at is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(job.started_at))
         rows.append((str(job.id), started, job.command, job.origin, _describe_state(job)))
     return "\n".join(format_table(rows)) if result.jobs else f"no job is running at {result.site}"
 
@@ -41,10 +41,12 @@ def _format_cancelled(result: CancelResult) -> str:
 
 
 COMMANDS = [
-    array_command(JOB_LIST, "list the commands that are running at this site", _format_list),
+    array_command(
+        JOB_LIST, "list the running commands, copies, verifies, restores and backups of this site", _format_list
+    ),
     array_command(
         JOB_CANCEL,
-        "cancel a running command",
+        "cancel a running command or a verify",
         _format_cancelled,
         lambda parser: parser.add_argument("id", type=_parse_id, metavar="ID", help="the job's ID in pairvol job list"),
         epilog=_CANCEL_EPILOG,

@@ -30,6 +30,7 @@ from target.management.commands.snapshots import (
     report_while,
 )
 from target.management.execution.context import Context, PeerUnavailable, Wait, handles, intent, is_link_trusted, step
+from target.pair_control.progress import measure_progress
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
@@ -401,8 +402,7 @@ async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
         is_copying = any(each.state is PairState.COPY for each in replicas)
         if not is_copying and (wait.idle_seconds > SETTLE_SECONDS or not replicas[0].is_connected):
             return False
-        left_bytes = sum(build_pair_status(each).differing_bytes for each in replicas)
-        await wait.pause(f"resyncing the pairs: {format_bytes(left_bytes)} left", has_advanced=is_copying)
+        await wait.pause(measure_progress(list(map(build_pair_status, replicas))), has_advanced=is_copying)
     return True
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 
@@ -66,6 +66,7 @@ class Jobs:
     def __init__(self) -> None:
         self.running: dict[int, Job] = {}
         self._ids = itertools.count(1)
+        self._background_ids: dict[Hashable, int] = {}
         self._lock = asyncio.Lock()
         self._holder: Job | None = None
 
@@ -78,6 +79,11 @@ class Jobs:
             yield
         finally:
             del self.running[job_id]
+
+    def assign_ids(self, keys: Sequence[Hashable]) -> list[int]:
+        """Return the job IDs of all present background work. A key keeps its ID until a call omits it."""
+        self._background_ids = {key: self._background_ids.get(key) or next(self._ids) for key in keys}
+        return [self._background_ids[key] for key in keys]
 
     def describe(self, job_id: int) -> JobInfo:
         job = self.running[job_id]

@@ -6,13 +6,15 @@ import re
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from scripts.harness.configuration import PairSpec
+from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from storage_model.protocol.pair_status import StatusFlag
+from storage_model.protocol.pair_status import StatusFlag, VerifyState
 from target.harness.processes import Completed
 from target.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
@@ -285,6 +287,58 @@ async def test_throttle_holds_a_copy_back_and_wait_reports_its_end(sites: Sites)
     assert status == 1 and "timed out after 0.3 s; db is copying" in error and not waiting.done()
     await sites.succeed("berlin", "throttle db unlimited")
     assert [volume["state"] for volume in (await waiting).json()["volumes"]] == 2 * ["in sync"] and sites.equal(DB)
+
+
+async def list_jobs(sites: Sites, site: str) -> dict[str, Any]:
+    return {job["command"]: job for job in (await manage(sites.at(site).state, "job list"))["jobs"]}
+
+
+async def fill_and_throttle(sites: Sites) -> None:
+    """Give db data that takes a minute to copy or to compare."""
+    for lba in range(0, 8192, 2048):
+        assert (await sites.a.write(DB, lba, b"x" * (1 << 20))).status == 0
+    await manage(sites.a.state, "pair throttle", name="db", rate="64K")
+
+
+async def test_resync_is_a_job_without_a_command_and_cancel_names_the_split(sites: Sites) -> None:
+    await manage(sites.a.state, "pair split", name="db", single=True)
+    await fill_and_throttle(sites)
+    await manage(sites.a.state, "pair resync", name="db", single=True)
+    for site in SITES:
+        (job,) = (await list_jobs(sites, site)).values()
+        assert (job["command"], job["progress"]["text"]) == ("resync db", "copying db")
+        with pytest.raises(
+            UserError, match=r"cannot be cancelled; to stop the copy, run pairvol pair split db$"
+        ):
+            await manage(sites.at(site).state, "job cancel", id=job["id"])
+    assert re.search(
+        r"resync db +the array +copying db: \d+%, ", (await local_cli(sites.a.state, "job", "list")).output
+    )
+    await manage(sites.a.state, "pair split", name="db", single=True)
+    assert await list_jobs(sites, "berlin") == {}
+
+
+async def test_cancel_aborts_a_verify_and_its_id_does_not_pass_to_the_next(sites: Sites) -> None:
+    await fill_and_throttle(sites)
+    await manage(sites.b.state, "volume verify", name="db", single=True, no_wait=True)
+    first = (await list_jobs(sites, "berlin"))["verify db"]
+    assert first["progress"]["total_bytes"] == (await sites.a.status(DB)).size_bytes
+    await manage(sites.a.state, "job cancel", id=first["id"])
+
+    async def is_aborted() -> bool:
+        return (await sites.a.status(DB)).verify is VerifyState.ABORTED
+
+    await wait_until(is_aborted, within=20, what="the end of the verify")
+    waiting = asyncio.create_task(local_cli(sites.b.state, "volume", "verify", "db", "--single"))
+
+    async def find_next() -> Any:
+        return (await list_jobs(sites, "berlin")).get("verify db")
+
+    assert (await wait_until(find_next, within=30, what="the second verify"))["id"] != first["id"]
+    (command,) = (await list_jobs(sites, "paris")).values()
+    await manage(sites.b.state, "job cancel", id=command["id"])
+    assert "cancelled by" in (await waiting).error
+    await wait_until(is_aborted, within=20, what="the end of the verify at the other site")
 
 
 async def test_throttle_that_does_not_reach_the_primary_says_so(sites: Sites) -> None:

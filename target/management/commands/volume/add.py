@@ -15,6 +15,7 @@ from storage_model.health.facts import name_volume
 from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.progress import Progress
 from storage_model.management.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.protection import Protection
@@ -53,6 +54,7 @@ from target.management.execution.context import Context, Wait, require_trusted_l
 from target.management.execution.space import list_store_needs, measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.site_volume import probe_file_data
+from target.pair_control.progress import measure_progress
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
@@ -671,10 +673,10 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
         if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
             is_protected = replica.protection is Protection.PROTECTED
             return replace(result, state=control.replica.state_label, is_protected=is_protected, warning=warning)
-        text = f"waiting: {replica.protection.describe(replica.sites.peer)}"
+        progress = Progress(f"waiting: {replica.protection.describe(replica.sites.peer)}")
         if replica.state is not PairState.PAIR:
-            text = build_pair_status(replica).state_name
-        await wait.pause(text, has_advanced=is_copying)
+            progress = measure_progress([build_pair_status(replica)])
+        await wait.pause(progress, has_advanced=is_copying)
 
 
 def _assess(context: Context, replica: Replica) -> tuple[str, float]:

@@ -13,6 +13,7 @@ from storage_model.formats import Message
 from storage_model.health.facts import name_volume
 from storage_model.management.command import Request
 from storage_model.management.plan import Plan
+from storage_model.management.progress import Progress
 from storage_model.management.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
 from storage_model.options.sizes import check_whole_blocks, format_bytes, format_exact_size, parse_size
 from storage_model.pair.states import PairRole, PairState
@@ -166,10 +167,11 @@ async def _wait_for_pair(context: Context, volume: SiteVolume, size_bytes: int) 
         is_progressing = local.is_progressing and peer.is_progressing
         if not is_progressing and wait.idle_seconds > SUSPENDED_TIMEOUT_SECONDS:
             raise UserError(f"{pending}: it grows after its resync", fix="see pairvol health")
-        done = max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
-        copying = f"copying the added range, {format_bytes(max(0, size_bytes - done))} left"
-        waiting = f"waiting for the resync of the pair, which is {control.replica.state.label}"
-        await wait.pause(f"{name}: {copying if control.growth.is_possible else waiting}", has_advanced=is_progressing)
+        progress = Progress(f"waiting for the resync of {name}, which is {control.replica.state.label}")
+        if control.growth.is_possible:
+            done_bytes = max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
+            progress = Progress(f"growing {name}", done_bytes, size_bytes)
+        await wait.pause(progress, has_advanced=is_progressing)
 
 
 def _require_volume(context: Context, request: _SizeRequest) -> SiteVolume:

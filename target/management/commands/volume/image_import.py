@@ -11,6 +11,7 @@ from storage_model.errors import UserError
 from storage_model.management.catalog import Mode, VolumeSettings
 from storage_model.management.command import DRY_RUN
 from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.progress import Progress
 from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
 from storage_model.options.sizes import format_bytes, format_exact_size
 from target.management.commands.snapshots import report_while
@@ -45,9 +46,13 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
         raise UserError(f"--from {source}: the import needs that name for its copy", fix="rename the image")
     request = replace(request, image=None, size=str(settings.size_bytes), file=str(path))
     await context.present(Plan((f"copy {source} to {path}",)) + await _plan(context, request, settings, data_bytes))
+
+    def describe_progress() -> Progress:
+        return Progress(f"importing {source}", data_bytes * image.copied_percent // 100, data_bytes)
+
     async with AsyncExitStack() as stack:
         file = await _open_partial(stack, path, settings)
-        await report_while(context, image.copy_to(file.path), lambda: f"importing {source}: {image.copied_percent}%")
+        await report_while(context, image.copy_to(file.path), describe_progress)
         await file.close()
         return await _add_filled_volume(context, path, request)
 

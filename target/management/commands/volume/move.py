@@ -40,6 +40,7 @@ from target.management.commands.volume.facts import VolumeRequest, measure_data,
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import probe_file_data
+from target.pair_control.progress import measure_progress
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
     check_settled,
@@ -450,5 +451,4 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
                     return control
                 problem = f"pair {name} was suspended before the copy ended"
                 raise UserError(problem, fix="see pairvol health for the cause")
-        done = f", {status.copy_percent}% done" if is_copying and status.is_progress_known else ""
-        await wait.pause(f"{name}: copying{done}", has_advanced=is_copying)
+        await wait.pause(measure_progress([status]), has_advanced=is_copying)

@@ -1,0 +1,67 @@
+"""The long work that the array does by itself, which ``job list`` shows beside the commands. [IO]
+
+Each kind of work has its own task and its own persistent state. The list is derived from those, so it is never stale.
+"""
+
+import time
+from collections.abc import Callable, Hashable, Iterator
+from dataclasses import dataclass
+
+from storage_model.management.progress import Progress
+from target.management.execution.context import Context
+from target.pair_control.progress import is_copying, is_restoring, is_verifying, measure_progress
+from target.replication.control.control import PairControl
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """One activity, such as ``resync db``. ``started_at`` is in Unix seconds, or None if that is unknown."""
+
+    name: str
+    progress: Progress
+    cancel: Callable[[str], None] | str
+    """The function that ends the work, given a reason. If there is none, the advice to an operator who tries that."""
+    started_at: float | None = None
+    run: Hashable = None
+    """A value that differs for each run, if a job ID must not pass to a later run."""
+
+    @property
+    def key(self) -> Hashable:
+        return self.name, self.run
+
+
+def list_background_work(context: Context) -> Iterator[Work]:
+    """Yield the running copies, verifies, growths, restores and backup transfers of this array."""
+    array = context.array
+    for control in () if array.peer is None else array.peer.controls.values():
+        yield from _list_work_of_pair(control)
+    for restore in array.restores.running.values():
+        record = restore.records[0]
+        command = f"snapshot restore {record.scope} {record.name}"
+        yield Work(command, restore.progress, f"to give up the restore, run pairvol {command} --abort")
+    for job in () if array.config.state_dir is None else context.scheduler.backups.values():
+        if (status := job.status).total_bytes is not None:
+            progress = Progress(f"backing up {job.name}", status.done_bytes, status.total_bytes)
+            yield Work(f"backup {job.name}", progress, f"to end its schedule, run pairvol backup remove {job.name}")
+
+
+def _list_work_of_pair(control: PairControl) -> Iterator[Work]:
+    replica = control.replica
+    status = control.status()
+    name = status.volume_name
+
+    def to_unix_time(started_at: float) -> float:
+        return time.time() - (replica.copy.throttle.clock() - started_at)
+
+    if is_restoring(status):
+        advice = "wait for its end, because the volume has no consistent data until then"
+        yield Work(f"restore the resync image of {name}", measure_progress([status]), advice)
+    elif is_copying(status):
+        advice = f"to stop the copy, run pairvol pair split {status.group_name or name}"
+        yield Work(f"resync {name}", measure_progress([status]), advice)
+    elif is_verifying(status) and (verify := replica.copy.verify_progress) is not None:
+        started_at = to_unix_time(verify.started_at)
+        yield Work(f"verify {name}", measure_progress([status]), control.stop_verify, started_at, verify.started_at)
+    if (size_bytes := control.growth.target_bytes) > replica.size_bytes:
+        progress = Progress(f"growing {name}", max(control.growth.copied_to, replica.size_bytes), size_bytes)
+        yield Work(f"grow {name}", progress, "wait for its end, because a volume cannot shrink")
