@@ -4,6 +4,9 @@ from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
 from storage_model.protocol.management import JsonObject
 
+POOL_PREFIX = "rbd:"
+"""The start of a default store that is a Ceph pool."""
+
 
 class ReloadResult(Message, frozen=True):
     """One line for each setting that has changed at ``site``."""

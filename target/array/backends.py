@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 from collections.abc import Callable
@@ -29,8 +30,8 @@ from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import PairMarker, generate_volume_id
 
 if TYPE_CHECKING:
+    from target.ceph.connection import ImageName
     from target.ceph.gateway import Gateway
-    from target.ceph.rbd_image import ImageName
     from target.ceph.rbd_volume import RbdVolume
 
 log = logging.getLogger("pairvol.array")
@@ -53,7 +54,7 @@ class Backend:
     key: KeyFile | MemoryKey | None = None
     """The key of an encrypted volume."""
     gateway: Gateway | None = None
-    """This array's gateway for an unpaired RBD image, through which it shares SCSI state with the other arrays."""
+    """This array's gateway for a shared RBD image, through which it shares SCSI state with the other arrays."""
     side_files: SideFileStore | None = None
     """The storage for the snapshots, which ``open_store`` adds."""
     marker: PairMarker | None = None
@@ -83,7 +84,10 @@ async def open_backend(
             f"{array.source}: {config.remote_url} is used twice", fix="give each volume its own image or export"
         )
     if config.rbd is not None:
-        return await _open_image(config, array)
+        backend = await _open_image(config, array)
+        if backend.store.size_bytes < (config.size_bytes or 0):
+            await _grow_at_open(config, backend.store)
+        return backend
     if config.nbd is not None:
         export = await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
         return Backend(export, export.volume_id)
@@ -98,14 +102,27 @@ async def open_backend(
         CHANGE_TIMEOUT_SECONDS if config.thin else None,  # full provisioning can take minutes
         discard=lambda late: cast(FileVolume, late.store).close_now(),
     )
-    if old_size_bytes is not None and config.size_bytes is not None:
-        try:
-            await backend.store.grow(config.size_bytes)
-        except UserError as error:
-            log.error("volume %s: %s; it keeps its size of %d bytes", config.name, error, old_size_bytes)
-        else:
-            log.info("volume %s has grown to %d bytes", config.name, config.size_bytes)
+    if old_size_bytes is not None:
+        await _grow_at_open(config, backend.store)
     return backend
+
+
+async def _grow_at_open(config: VolumeConfig, store: BackingStore) -> None:
+    assert config.size_bytes is not None
+    try:
+        await store.grow(config.size_bytes)
+    except UserError as error:
+        log.error("volume %s: %s; it keeps its size of %d bytes", config.name, error, store.size_bytes)
+    else:
+        log.info("volume %s has grown to %d bytes", config.name, config.size_bytes)
+
+
+async def create_image(config: VolumeConfig, array: ArrayConfig) -> None:
+    """Create the RBD image of a volume that has a size, unless it exists. Raises UserError."""
+    from target.ceph.rbd_pool import RbdPool  # see import_deferred_modules
+
+    assert config.size_bytes is not None
+    await asyncio.to_thread(RbdPool(_name_image(config, array)).create_image, config.size_bytes)
 
 
 async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:
@@ -163,7 +180,7 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
 
 
 def _name_image(config: VolumeConfig, array: ArrayConfig) -> ImageName:
-    from target.ceph.rbd_image import ImageName  # see import_deferred_modules
+    from target.ceph.connection import ImageName  # see import_deferred_modules
 
     assert config.rbd is not None
     ceph_conf = config.ceph_conf and str(Path(array.source).parent / config.ceph_conf)
@@ -181,10 +198,9 @@ async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
     member = Member(
         array.serial, [group.tag for group in all_portal_groups(array.portals, array.portal_groups)], settings
     )
-    gateway = await Gateway.open(
-        _name_image(config, array), member, config.block_length, paired=array.is_paired(config)
-    )
-    return Backend(gateway.volume, gateway.volume.volume_id, gateway=None if array.is_paired(config) else gateway)
+    is_shared = array.is_shared_image(config)
+    gateway = await Gateway.open(_name_image(config, array), member, config.block_length, is_exclusive=not is_shared)
+    return Backend(gateway.volume, gateway.volume.volume_id, gateway=gateway if is_shared else None)
 
 
 def has_atomic_writes(store: Volume) -> bool:

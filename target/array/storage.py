@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from target.array.backends import Backend, open_backend
+from target.array.backends import Backend, create_image, open_backend
 from target.configuration.array_identity import choose_serial
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
@@ -73,6 +73,9 @@ class Storage:
         self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None, free_space: Callable[[int], None]
     ) -> Backend:
         """Open a backing store as ``backends.open_backend`` does, with the writes that it had lost when it closed."""
+        served = self.served_files.find(config)
+        if config.rbd is not None and config.size_bytes is not None and not (served and served.is_configured):
+            await create_image(config, array)  # but never again, because hosts would read zeros instead of their data
         backend = await open_backend(config, array, old_size_bytes, free_space)
         if self._lost_writes and isinstance(store := backend.store, FileVolume):
             store.unflushed = self._lost_writes.pop(store.real_path, store.unflushed)

@@ -24,7 +24,7 @@ from target.runtime.background_tasks import RunningTasks
 
 DEFERRED_MODULES = (
     "target.ceph.gateway_unit",
-    "target.ceph.rbd_snapshots",
+    "target.ceph.rbd_pool",
     "target.management.reconcile.reconciler",
     "target.management.services.api.server",
     "target.management.services.join_service",

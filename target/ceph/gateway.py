@@ -16,8 +16,9 @@ from typing import Protocol
 from storage_model.errors import UserError
 from storage_model.protocol.unit_frames import UnitParameters
 from storage_model.volume import InStandby, InTransition, MediumFailure, VolumeError
+from target.ceph.connection import ImageName, ImageUnusable
 from target.ceph.membership import HEARTBEAT_SECONDS, MEMBER_TIMEOUT_SECONDS, Membership
-from target.ceph.rbd_image import ImageName, ImageUnusable, RbdImage
+from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import GatewayRecord, Member
 from target.volumes.network_volume import ServerLost
@@ -56,28 +57,28 @@ class GatewayListener(Protocol):
 class Gateway:
     """This array's gateway for one image, created by :meth:`open`.
 
-    A ``paired`` image has no other gateway, so its requests wait instead of failing while Ceph is unreachable.
+    If it ``is_exclusive``, the image has no other gateway, so requests wait and do not fail while Ceph is unreachable.
     """
 
-    def __init__(self, image: RbdImage, member: Member, block_length: int, *, paired: bool) -> None:
+    def __init__(self, image: RbdImage, member: Member, block_length: int, *, is_exclusive: bool) -> None:
         self.member = member
-        self.volume = RbdVolume(image, block_length, self._close, is_shared=not paired)
+        self.volume = RbdVolume(image, block_length, self._close, is_shared=not is_exclusive)
         self.membership = Membership(image, self._apply_record)
         # Blocklisting cannot stop reads of holes, which librbd serves from its object map, so reads need a lease.
         self.volume.has_lease = lambda: self.membership.has_lease
         self.listener: GatewayListener | None = None
         self.error: VolumeError | None = None
         """The error that ended this gateway's membership in the shared gateway record, or None."""
-        self._is_paired = paired
+        self._is_exclusive = is_exclusive
         self._previous_client = ""  # the Ceph client address before the last reconnect
         self._started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run())
 
     @classmethod
-    async def open(cls, name: ImageName, member: Member, block_length: int, *, paired: bool) -> "Gateway":
+    async def open(cls, name: ImageName, member: Member, block_length: int, *, is_exclusive: bool) -> "Gateway":
         """Open the image and wait until the gateway is active or standby. On UserError, the image is unmodified."""
         async with _starting(name):
-            gateway = cls(await _open_image(name), member, block_length, paired=paired)
+            gateway = cls(await _open_image(name), member, block_length, is_exclusive=is_exclusive)
             try:
                 await gateway._started
             except BaseException:
@@ -112,7 +113,7 @@ class Gateway:
         later overwrite newer data.
         """
         waits = self.error is None and self.membership.is_active
-        waits |= self._is_paired and not isinstance(self.error, ImageUnusable)
+        waits |= self._is_exclusive and not isinstance(self.error, ImageUnusable)
         self.volume.close_gate(None if waits else self.access_error)
 
     async def _run(self) -> None:
@@ -178,10 +179,11 @@ class Gateway:
     async def _poll_image_size(self) -> None:
         volume = self.volume
         while True:
+            served_bytes = volume.size_bytes  # first, because the volume may grow during the query
             size = await volume.image.refresh_size()
-            if size < volume.size_bytes:
+            if size < served_bytes:
                 raise ImageUnusable(f"{volume.name} has shrunk from {volume.size_bytes} to {size} bytes")
-            volume.backing_bytes = size - size % volume.block_length
+            volume.backing_bytes = max(volume.size_bytes, size - size % volume.block_length)
             if volume.backing_bytes > volume.size_bytes and self.listener is not None:
                 await self.membership.update(lambda record: replace(record, size_bytes=volume.backing_bytes))
                 await volume.grow(volume.backing_bytes)
@@ -229,7 +231,8 @@ class Gateway:
                 self._close_gate()
                 return
             await asyncio.sleep(HEARTBEAT_SECONDS)
-        raise ImageUnusable(f"{volume.name}: {membership.record.member_conflict(self.member, paired=self._is_paired)}")
+        conflict = membership.record.member_conflict(self.member, is_exclusive=self._is_exclusive)
+        raise ImageUnusable(f"{volume.name}: {conflict}")
 
     def _add_self_to_record(self, record: GatewayRecord) -> GatewayRecord:
         volume, member = self.volume, self.member
@@ -238,14 +241,14 @@ class Gateway:
         )  # keep any RESERVE: the iSCSI sessions have survived the reconnect
         if mismatch := record.image_mismatch(member, volume.image.size_bytes, volume.block_length):
             raise ImageUnusable(f"{volume.name}: {mismatch}")
-        if record.member_conflict(member, paired=self._is_paired):
+        if record.member_conflict(member, is_exclusive=self._is_exclusive):
             return record
         return replace(
             record,
             members={**record.members, self.membership.client: member},
             size_bytes=max(record.size_bytes, volume.size_bytes),
             block_length=volume.block_length,
-            paired_at=member.serial if self._is_paired else "",
+            exclusive_to=member.serial if self._is_exclusive else "",
             # The parameters are reset at power on.
             parameters=record.parameters if record.members or self._started.done() else UnitParameters(),
         )

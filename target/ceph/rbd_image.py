@@ -1,4 +1,4 @@
-"""A Ceph connection for one RBD image and its metadata objects. All librados and librbd calls are here. [IO]
+"""The librados and librbd calls for one open RBD image and its metadata objects. [IO]
 
 Each image has its own connection, because breaking a gateway's lock blocklists the whole connection.
 """
@@ -6,36 +6,23 @@ Each image has its own connection, because breaking a gateway's lock blocklists 
 import asyncio
 import ctypes
 import errno
-import hashlib
 import json
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from storage_model.volume import MediumFailure, VolumeError
+from target.ceph.connection import REQUIRED_SETTINGS, CephConnection, ImageName, ImageUnusable, name_record_object
 from target.ceph.record import GatewayHeartbeat, GatewayRecord
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes.network_volume import DoneCallback, ServerLost, error_from_errno
-from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES, import_system_module
+from target.volumes.network_volume import DoneCallback, ServerLost
+from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
 T = TypeVar("T")
 
-MONITOR_TIMEOUT_SECONDS = 10
-_REQUIRED_SETTINGS = {
-    "rbd_cache": "false",  # with the cache, a write to a full cluster succeeds and is then lost
-    "rbd_blocklist_on_break_lock": "true",  # fences the previous lock holder
-    "rbd_blocklist_expire_seconds": "0",  # with any other value, librbd 16 fails to break locks
-    "rados_osd_op_timeout": "0",  # a write that has timed out could still be applied later
-    "client_mount_timeout": str(MONITOR_TIMEOUT_SECONDS),  # instead of 300 s
-}
-_PREFERRED_SETTINGS = {
-    "err_to_stderr": "false",
-    "ms_async_op_threads": "1",  # one interpreter cannot keep more threads busy; they only add wake-ups
-}
 _HEARTBEAT_PREFIX = "~beat."  # sorts after the record's keys, so that these are always within _MAX_OMAP_KEYS
 _MAX_OMAP_KEYS = 256
 _BLOCKLIST_SECONDS = 365 * 86400.0
@@ -68,36 +55,17 @@ class _LibrbdThreadState(threading.local):
 _THREAD = _LibrbdThreadState()
 
 
-class ImageName(NamedTuple):
-    """An image, ``POOL/IMAGE`` or ``POOL/NAMESPACE/IMAGE``. If ``conf`` or ``user`` is None, Ceph's default applies."""
-
-    spec: str
-    conf: str | None = None
-    user: str | None = None
-
-    def __str__(self) -> str:
-        return f"rbd image {self.spec}"
-
-
-class ImageUnusable(MediumFailure):
-    """The image is missing or unsuitable, and retrying will not help."""
-
-
-class RbdImage:
+class RbdImage(CephConnection):
     """An RBD image with its own cluster connection. The constructor raises UserError if the bindings are missing.
 
     Methods raise VolumeError and have no timeout of their own.
     """
 
     def __init__(self, name: ImageName) -> None:
-        self.name = name
-        self._rados, self._rbd = (
-            import_system_module(each, str(name), "python3-rbd and python3-rados") for each in ("rados", "rbd")
-        )
+        super().__init__(name)
         self.on_notify: Callable[[], None] = lambda: None
         """Called when a gateway announces that it has changed the gateway record. Notifications can be lost."""
         self._loop = asyncio.get_running_loop()
-        self._exit_stack = ExitStack()
         self._closing: asyncio.Future[None] | None = None
         # Separate pools, so that a heartbeat never queues behind stalled image I/O or an unacknowledged notify.
         self._record_threads, self._image_threads = WorkerThreads(1, "record"), WorkerThreads(4, "rbd")
@@ -119,41 +87,18 @@ class RbdImage:
         await self._image_threads.run(self._open)
 
     def _open(self) -> None:
-        pool, *namespace, image = self.name.spec.split("/")
-        user = f"client.{self.name.user or 'admin'}"
-        conf = self.name.conf or os.environ.get("CEPH_CONF", "/etc/ceph/ceph.conf")
-        with self._translate_errors(
-            dict.fromkeys((errno.ENOENT, errno.EINVAL, errno.EACCES), f"{conf} cannot be read")
-        ):
-            cluster = self._rados.Rados(
-                name=user, conffile=self.name.conf or "", conf=_REQUIRED_SETTINGS | _PREFERRED_SETTINGS
-            )
-        self._cluster = cluster
-        self._exit_stack.callback(cluster.shutdown)
-        causes = {
-            errno.ENOENT: f"{conf} names no monitor, or no keyring for {user}",
-            **dict.fromkeys((errno.EPERM, errno.EACCES), f"Ceph does not accept the key of {user}"),
-            errno.EIO: f"librados cannot parse the keyring of {user}; if the key is of type aes256k (60 characters),"
-            " upgrade librados or use a key of type aes (40 characters)",
-        }
-        with self._translate_errors(causes):
-            cluster.connect()
-        with self._translate_errors({errno.ENOENT: f"there is no pool {pool}"}):
-            self._pool = self._exit_stack.enter_context(cluster.open_ioctx(pool))
-        self._pool.set_namespace("".join(namespace))
-        self._pool.set_osdmap_full_try()  # otherwise writes to a full cluster block forever
-        rights = f"{user} needs mon 'profile rbd' and osd 'profile rbd pool={pool}'"
-        with self._translate_errors({errno.ENOENT: "no such image; create it with rbd create", errno.EPERM: rights}):
-            self._image = self._rbd.Image(self._pool, image)
+        self._connect()
+        with self._translate_errors({errno.ENOENT: "no such image; create it with rbd create"} | self._denial):
+            self._image = self._rbd.Image(self._pool, self.name.image)
             self._exit_stack.callback(self._image.close)
             self._exit_stack.callback(self._close_readers, 0)
             self._check_settings()
-            self.client, self.size_bytes = str(cluster.get_addrs()), int(self._image.size())
+            self.client = str(self._cluster.get_addrs())
+            self.size_bytes = int(self._image.size())
+            self.volume_id = self._identify(self._image)
             self.object_bytes = int(self._image.stat()["obj_size"])
-            image_key = f"{cluster.get_fsid()} {self._pool.get_pool_id()} {self._image.id()}"
-            self.volume_id = hashlib.sha256(image_key.encode()).hexdigest()[:32]
             self._image_id = str(self._image.id())
-            self._record_object = f"pairvol.{self._image_id}"
+            self.record_object = name_record_object(self._image_id)
 
     def _check_settings(self) -> None:
         """Raise ImageUnusable if the image's settings are unsafe for a gateway.
@@ -167,29 +112,9 @@ class RbdImage:
             )
         for setting in self._image.config_list():
             key, value = setting["name"], setting["value"]
-            if _REQUIRED_SETTINGS.get(key, value) != value:
-                fix = f"rbd config image set {self.name.spec} {key} {_REQUIRED_SETTINGS[key]}"
+            if REQUIRED_SETTINGS.get(key, value) != value:
+                fix = f"rbd config image set {self.name.spec} {key} {REQUIRED_SETTINGS[key]}"
                 raise ImageUnusable(f"{self.name}: {key} = {value} is unsafe; run {fix}")
-
-    @contextmanager
-    def _translate_errors(self, causes: Mapping[int, str]) -> Iterator[None]:
-        """Convert librados and librbd errors to VolumeError. ``causes`` maps errnos to ImageUnusable messages."""
-        try:
-            yield
-        except (self._rados.Error, self._rbd.Error) as error:
-            number = abs(getattr(error, "errno", None) or errno.EIO)
-            if number in causes:
-                raise ImageUnusable(f"{self.name}: {causes[number]}") from None
-            if number == errno.ETIMEDOUT:
-                raise ServerLost(
-                    f"{self.name}: no response from any Ceph monitor within {MONITOR_TIMEOUT_SECONDS} s"
-                ) from None
-            raise self._to_volume_error(number) from None
-
-    def _to_volume_error(self, number: int) -> VolumeError:
-        if number in (errno.ESHUTDOWN, errno.EROFS):
-            return ServerLost(f"{self.name}: Ceph has fenced (blocklisted) this gateway")
-        return error_from_errno(str(self.name), number)
 
     def _call(
         self, threads: WorkerThreads, work: Callable[[], T], causes: Mapping[int, str] | None = None
@@ -265,6 +190,15 @@ class RbdImage:
         """Reread the image size, update ``size_bytes`` and return it."""
         self.size_bytes = await self._call(self._image_threads, lambda: int(self._image.size()))
         return self.size_bytes
+
+    def resize(self, size_bytes: int) -> "asyncio.Future[None]":
+        """Enlarge the image, unless it already has ``size_bytes``. Call this only with the image's lock."""
+
+        def resize() -> None:
+            if self._image.size() < size_bytes:
+                self._image.resize(size_bytes, allow_shrink=False)
+
+        return self._call(self._image_threads, resize)
 
     def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[list[tuple[int, int]]]":
         """Return (offset, length) of the allocated parts of a range. Costs one round trip per existing object."""
@@ -395,16 +329,14 @@ class RbdImage:
 
         An empty record means that no atomic write is in flight.
         """
-        return self._call(
-            self._image_threads, lambda: self._pool.write_full(f"{self._record_object}.undo", undo_record)
-        )
+        return self._call(self._image_threads, lambda: self._pool.write_full(f"{self.record_object}.undo", undo_record))
 
     def read_undo(self) -> "asyncio.Future[bytes]":
         """Return the old data that a gateway saved for an unfinished atomic write (the undo record), or b""."""
 
         def read() -> bytes:
             with suppress(self._rados.ObjectNotFound):
-                return bytes(self._pool.read(f"{self._record_object}.undo", _MAX_UNDO_BYTES))
+                return bytes(self._pool.read(f"{self.record_object}.undo", _MAX_UNDO_BYTES))
             return b""
 
         return self._call(self._image_threads, read)
@@ -439,7 +371,7 @@ class RbdImage:
             with self._rados.WriteOpCtx() as change, suppress(self._rados.ObjectExists):
                 change.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
                 self._pool.set_omap(change, ("version", "record"), (b"0", GatewayRecord().encode().encode()))
-                self._pool.operate_write_op(change, self._record_object)
+                self._pool.operate_write_op(change, self.record_object)
 
         await self._call(self._record_threads, make)
 
@@ -447,7 +379,7 @@ class RbdImage:
         """Subscribe to change notifications for the gateway record. Each one calls :attr:`on_notify`."""
 
         def watch() -> None:
-            watching = self._exit_stack.enter_context(self._pool.watch(self._record_object, on_notify))
+            watching = self._exit_stack.enter_context(self._pool.watch(self.record_object, on_notify))
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(watching))  # its finalizer has crashed the process (16.2.15)
 
         def on_notify(notice: int, client: object, watch: int, data: bytes) -> None:
@@ -461,7 +393,7 @@ class RbdImage:
         def read() -> dict[str, bytes]:
             with self._rados.ReadOpCtx() as reading:
                 values, _ = self._pool.get_omap_vals(reading, "", "", _MAX_OMAP_KEYS)
-                self._pool.operate_read_op(reading, self._record_object)
+                self._pool.operate_read_op(reading, self.record_object)
                 return dict(values)
 
         found = await self._call(self._record_threads, read)
@@ -473,7 +405,7 @@ class RbdImage:
             }
             return GatewayRecord.decode(found["record"]), heartbeats
         except (KeyError, ValueError) as error:
-            raise ImageUnusable(f"{self.name}: cannot read the gateway record {self._record_object}: {error}") from None
+            raise ImageUnusable(f"{self.name}: cannot read the gateway record {self.record_object}: {error}") from None
 
     async def write_record(self, record: GatewayRecord, evicted: Mapping[str, GatewayHeartbeat | None]) -> bool:
         """Store the next version of the gateway record by compare-and-swap, and delete evicted gateways' heartbeats.
@@ -489,7 +421,7 @@ class RbdImage:
                     self._pool.remove_omap_keys(change, (_HEARTBEAT_PREFIX + client,))
                 self._pool.set_omap(change, ("version", "record"), (b"%d" % record.version, record.encode().encode()))
                 try:
-                    self._pool.operate_write_op(change, self._record_object)
+                    self._pool.operate_write_op(change, self.record_object)
                 except self._rados.OSError as error:
                     if error.errno != errno.ECANCELED:
                         raise
@@ -503,7 +435,7 @@ class RbdImage:
             with self._rados.WriteOpCtx() as change:
                 change.omap_cmp("version", "", self._rados.LIBRADOS_CMPXATTR_OP_GT)  # do not create the object
                 self._pool.set_omap(change, (_HEARTBEAT_PREFIX + self.client,), (heartbeat.encode().encode(),))
-                self._pool.operate_write_op(change, self._record_object)
+                self._pool.operate_write_op(change, self.record_object)
 
         await self._call(self._record_threads, write)
 
@@ -516,7 +448,7 @@ class RbdImage:
         def notify() -> None:
             self._is_notify_pending = False
             with suppress(self._rados.Error):
-                self._pool.notify(self._record_object, "", _NOTIFY_TIMEOUT_MS)
+                self._pool.notify(self.record_object, "", _NOTIFY_TIMEOUT_MS)
 
         if not self._is_notify_pending:
             self._is_notify_pending = True

@@ -18,7 +18,7 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError
-from target.ceph.rbd_image import ImageUnusable
+from target.ceph.connection import ImageUnusable
 from target.ceph.rbd_volume import MAX_STATUS_OBJECTS, RbdVolume
 from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
 from target.snapshots.overlay import Overlays
@@ -222,12 +222,10 @@ class RbdSnapshots:
 
     async def check_restore(self, number: int) -> None:
         record = self._require(number)
-        if (
-            self._volume.is_shared
-        ):  # another gateway may have hosts, and would serve a half-restored image after a crash
+        if self._volume.is_shared:  # another gateway would serve a half-restored image after a crash
             resize = f", then rbd resize --size {self._volume.size_bytes}B {self._spec}"
             raise UserError(
-                f"volume {record.volume}: an unpaired RBD image may have other gateways, so one cannot restore it; stop"
+                f"volume {record.volume}: this RBD image may have other gateways, so one cannot restore it; stop"
                 f" all its gateways, and run rbd snap rollback {self._spec}@{self._get_name(number)}"
                 + (resize if record.size_bytes < self._volume.size_bytes else "")
             )

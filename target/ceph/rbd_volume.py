@@ -7,13 +7,15 @@ from itertools import groupby
 from math import inf
 from typing import Any
 
-from storage_model.volume import Buffer, Extent, InTransition, SpaceExhausted
+from storage_model.errors import UserError
+from storage_model.volume import Buffer, Extent, InTransition, SpaceExhausted, VolumeError
 from target.ceph.rbd_image import RbdImage
-from target.volumes.network_volume import DoneCallback, NetworkVolume, build_extents
+from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, DoneCallback, NetworkVolume, build_extents
 
 MAX_STATUS_OBJECTS = 64
 """The number of objects that one block status query examines, normally 256 MiB. The rest counts as mapped."""
 _OFFSET_BYTES = 8
+_DISCARD_BYTES = 1 << 30
 
 
 class RbdVolume(NetworkVolume):
@@ -28,7 +30,7 @@ class RbdVolume(NetworkVolume):
         super().__init__(str(image.name), image.volume_id, image.size_bytes, block_length)
         self.image = image
         self.is_shared = is_shared
-        """True if other gateways may serve the image, which is the case unless it is paired."""
+        """True if other gateways may serve the image."""
         self.reclaim_space: Callable[[], Awaitable[bool]] | None = None
         """Called, if set, when a write finds the cluster full. The write is repeated if it returns True."""
         self._close = close
@@ -132,6 +134,24 @@ class RbdVolume(NetworkVolume):
         It has no timeout and should not be cancelled, because an abandoned request would hold all host I/O.
         """
         await self._request_in_thread(lambda: begin(self.image), inf)
+
+    async def grow(self, size_bytes: int) -> None:
+        """Grow the volume, and first the image if that is smaller. Raises UserError."""
+        if size_bytes > self.backing_bytes:
+            resizing = asyncio.ensure_future(self.call_with_lock(lambda image: image.resize(size_bytes)))
+            try:
+                await asyncio.wait_for(asyncio.shield(resizing), REQUEST_TIMEOUT_SECONDS)  # a late resize is harmless
+            except TimeoutError:
+                raise UserError(f"{self.name}: no response from Ceph", fix="check ceph status") from None
+            except VolumeError as error:
+                raise UserError(str(error), fix="check ceph status") from None
+            self.backing_bytes = max(self.backing_bytes, size_bytes)
+        await super().grow(size_bytes)
+
+    async def discard_all(self) -> None:
+        """Deallocate the whole image. Raises VolumeError."""
+        for offset_bytes in range(0, self.size_bytes, _DISCARD_BYTES):
+            await self.unmap(offset_bytes, min(_DISCARD_BYTES, self.size_bytes - offset_bytes))
 
     async def close(self) -> None:
         await self._close()

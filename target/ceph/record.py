@@ -18,6 +18,7 @@ from storage_model.standards.scsi_sense import AscAscq
 from target.scsi.unit.sanitize_state import MediumOperation
 
 FORMAT_VERSION = 2
+_ONE_GATEWAY = "an image with a pair or from pairvol volume add allows one gateway only"
 MAX_GATEWAYS = 8
 _NO_EFFECTS = ReservationEffects(ITNexus("", bytes(6)), 0)
 
@@ -54,8 +55,8 @@ class GatewayRecord(Stored, frozen=True):
     """The Ceph clients of gateways that may hold the image's exclusive lock. No other client's lock is ever broken."""
     size_bytes: int = 0
     block_length: int = 0
-    paired_at: str = ""
-    """The serial number of the array that replicates the image and so uses it exclusively, or ""."""
+    exclusive_to: str = ""
+    """The serial number of the only array that may serve the image, or ""."""
     reservation_update: ReservationProposal = required(ReservationProposal(ReservationUpdate(), (0, 0), _NO_EFFECTS))
     """The reservation state, with the unit attentions and aborts of its latest change."""
     parameters: UnitParameters = UnitParameters()
@@ -104,23 +105,23 @@ class GatewayRecord(Stored, frozen=True):
         return replace(self, lockers=(*others[-2 * MAX_GATEWAYS :], client))
 
     def image_mismatch(self, member: Member, size_bytes: int, block_length: int) -> str:
-        """Return why the image's size, block length or pairing conflicts with the record, or "" if it does not."""
+        """Return why the image's size, block length or owner conflicts with the record, or "" if it does not."""
         if size_bytes < self.size_bytes:
             return (
                 f"it has {size_bytes} bytes, and was served with {self.size_bytes}: restore it, or rbd resize it back"
             )
         if self.block_length not in (0, block_length):
             return f"it has been served with {self.block_length}-byte blocks; set block={self.block_length}"
-        if self.paired_at not in ("", member.serial):
-            return f"it belongs to a pair at array {self.paired_at}, and a paired image allows one gateway only"
+        if self.exclusive_to not in ("", member.serial):
+            return f"it belongs to array {self.exclusive_to}, and {_ONE_GATEWAY}"
         return ""
 
-    def member_conflict(self, member: Member, *, paired: bool) -> str:
+    def member_conflict(self, member: Member, *, is_exclusive: bool) -> str:
         """Return why a gateway cannot join the current members, or "" if it can."""
         for other in self.members.values():
             prefix = f"array {other.serial} serves it"
-            if paired or self.paired_at:
-                return f"{prefix}, and a paired image allows one gateway only"
+            if is_exclusive or self.exclusive_to:
+                return f"{prefix}, and {_ONE_GATEWAY}"
             if same := set(other.groups) & set(member.groups):
                 return f"{prefix} through portal group {min(same)}; use another tag here (--portal HOST:PORT,TAG)"
             for key, value in other.settings.items():

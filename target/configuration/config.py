@@ -172,6 +172,10 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
         """Return True if the value of ``--site`` names this array, and False if it names the peer. Raises UserError."""
         return self.find_serial(site, "--site") == self.serial
 
+    def is_shared_image(self, volume: VolumeConfig) -> bool:
+        """Return True if the volume is an RBD image that other arrays may serve too, as further gateways."""
+        return volume.rbd is not None and not (volume.is_managed or self.is_paired(volume))
+
     def is_paired(self, volume: VolumeConfig) -> bool:
         """Return True if ``volume`` belongs to a configured pair."""
         return self.find_pair(volume) is not None

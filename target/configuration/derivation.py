@@ -147,7 +147,7 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
         name=name,
         lun=settings.lun,
         ldev=volume.ldev,
-        size_bytes=None if store.file is None else settings.size_bytes,
+        size_bytes=None if store.nbd is not None else settings.size_bytes,
         file=store.file,
         nbd=store.nbd,
         rbd=store.rbd,

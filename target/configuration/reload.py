@@ -40,7 +40,7 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
     for volume in new.volumes:
         if volume.name in before:
             _check_volume_unchanged(before[volume.name], volume, new.source)
-            if volume.rbd is not None and old.is_paired(volume) != new.is_paired(volume):
+            if old.is_shared_image(before[volume.name]) != new.is_shared_image(volume):
                 raise _not_reloadable_error(new.source, f"pair membership of {volume.remote_url}")
     freed = {volume.file: volume.name for volume in removed if volume.file is not None}
     added = tuple(volume for volume in new.volumes if volume.name not in before)
@@ -150,6 +150,8 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
     size is smaller than one of these two sizes, or is not a multiple of the block length.
     """
     wanted = file_bytes if config.size_bytes is None else config.size_bytes
+    if config.rbd is not None:  # an image is served in full, also after rbd resize
+        wanted = max(wanted, file_bytes)
     where = f"{source}: volume {config.name}"
     if wanted == size_bytes and file_bytes == size_bytes:
         return size_bytes

@@ -11,6 +11,7 @@ from msgspec import field
 from storage_model.formats import Stored, Uint16, Unsigned
 from storage_model.management.catalog import VolumeSettings
 from storage_model.management.catalog_version import Change
+from storage_model.management.configuration import POOL_PREFIX
 from storage_model.options.address import Address
 from target.configuration.api_listener import ApiListener
 from target.configuration.portals import DEFAULT_GROUP_TAG
@@ -42,15 +43,16 @@ class DefaultStore(Stored, frozen=True):
     ceph_conf: str | None = None
     ceph_user: str | None = None
 
-    def make_store(self, stem: str) -> Store:
-        """Return the store with the name ``stem`` in this place."""
+    def make_store(self, name: str, number: int) -> Store:
+        """Return a store in this place for the volume ``name``. ``number`` counts its stores, from 1."""
+        stem = name if number == 1 else f"{name}.{number}"
         if self.pool:
             return Store(rbd=f"{self.pool}/{stem}", ceph_conf=self.ceph_conf, ceph_user=self.ceph_user)
         return Store(file=f"{self.directory}/{stem}.img" if self.directory else f"{stem}.img")
 
     def describe(self) -> str:
         """Return the value of ``--store``, or "the state directory"."""
-        return f"rbd:{self.pool}" if self.pool else self.directory or "the state directory"
+        return POOL_PREFIX + self.pool if self.pool else self.directory or "the state directory"
 
 
 class VolumeRecord(Stored, frozen=True):

@@ -211,13 +211,6 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         obstacles |= {f"sets {key}, and both replicas must report pairvol's own": True for key in self.inquiry_fields}
         return next((text for text, applies in obstacles.items() if applies), "")
 
-    @property
-    def online_pairing_obstacle(self) -> str:
-        """Like :attr:`pairing_obstacle`, for a command, which cannot restart the array."""
-        if self.rbd is not None:
-            return "is an RBD image, whose pair needs a [[pairs]] section and a restart (see ceph.md)"
-        return self.pairing_obstacle
-
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:
         return {"lun": position, "ldev": position + 1}
@@ -258,7 +251,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             raise UserError(
                 f"{where}: nbd must be a URI such as nbd://HOST/NAME or nbd+unix://?socket=PATH, not {self.nbd!r}"
             )
-        if self.size_bytes is not None:
+        if self.size_bytes is not None and not self.is_managed:
             raise UserError(f"{where}: the server determines the size of an RBD or NBD volume", fix="omit the size")
         if self.encrypted:
             raise UserError(

@@ -8,6 +8,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from storage_model.errors import UserError
+from storage_model.management.configuration import POOL_PREFIX
 from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
@@ -89,10 +91,21 @@ def _add_site_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here")
 
 
-def add_store_arguments(parser: argparse._ActionsContainer) -> None:
-    """Add ``--store``."""
-    text = "the directory for the files of new volumes (default: the state directory)"
-    parser.add_argument("--store", type=os.path.abspath, metavar="DIR", help=text)
+def add_store_arguments(parser: argparse.ArgumentParser, group: argparse._ActionsContainer | None = None) -> None:
+    """Add ``--store``, to ``group`` if that is given, and the options for a Ceph pool."""
+    text = "the directory or Ceph pool for new volumes (default: the state directory)"
+    (group or parser).add_argument("--store", type=_complete_store, metavar="DIR|rbd:POOL", help=text)
+    parser.add_argument("--ceph-conf", type=os.path.abspath, metavar="FILE", help="the pool's Ceph configuration file")
+    parser.add_argument("--ceph-user", metavar="NAME", help="the pool's Ceph user (default: admin)")
+
+
+def check_store_arguments(args: argparse.Namespace) -> None:
+    if getattr(args, "store", "") is None and (args.ceph_conf or args.ceph_user):
+        raise UserError("--ceph-conf and --ceph-user require --store rbd:POOL", fix="add that, or omit them")
+
+
+def _complete_store(text: str) -> str:
+    return text if text.startswith(POOL_PREFIX) else os.path.abspath(text)
 
 
 def parse_port(text: str) -> int:
@@ -155,6 +168,7 @@ def run_setup(args: argparse.Namespace) -> int:
     """Run ``init``, ``join`` or ``site token``."""
     from target.management.setup.command_line import run_command  # slow to import; other site commands do not need it
 
+    check_store_arguments(args)
     if is_service := getattr(args, "systemd", False):
         ARRAY_SERVICE.check(args.state_dir or default_state_dir())
     result = run_command(args)

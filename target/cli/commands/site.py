@@ -48,7 +48,7 @@ from storage_model.protocol.management import DEFAULT_API_PORT
 from target.cli.array_view import format_table
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import LocalCommand
-from target.cli.commands.setup import add_state_arguments, add_store_arguments, run_setup
+from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
 from target.cli.connection import SiteRule
 
 _EPILOG = """\
@@ -177,10 +177,11 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
     setting.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here, or off")
     text = f"serve the API over TLS here (default port: {DEFAULT_API_PORT}), or off"
     setting.add_argument("--api", metavar="IP[:PORT]", help=text)
-    add_store_arguments(setting)
+    add_store_arguments(parser, setting)
 
 
 def _choose_setting(args: argparse.Namespace) -> Call[Any, Any]:
+    check_store_arguments(args)
     if args.portal:
         return Call(PORTAL_SET, _format_portals, lambda args: PortalSetRequest(tuple(args.portal), args.name))
     if args.http is not None:
@@ -191,7 +192,8 @@ def _choose_setting(args: argparse.Namespace) -> Call[Any, Any]:
             API_SET, _format_api, lambda args: ApiSetRequest(None if args.api == "off" else args.api, args.name)
         )
     if args.store is not None:
-        return Call(STORE_SET, _format_store, lambda args: StoreSetRequest(args.store, site=args.name))
+        request = StoreSetRequest(args.store, args.ceph_conf, args.ceph_user, args.name)
+        return Call(STORE_SET, _format_store, lambda args: request)
     if args.link_address is not None:
         return Call(LINK_MOVE, _format_move, lambda args: LinkMoveRequest(args.name, args.link_address))
     if args.name is not None:

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.management.command import Request
@@ -131,7 +132,8 @@ async def set_default_store(context: Context, request: StoreSetRequest) -> Store
     store = parse_default_store(request.store, request.ceph_conf, request.ceph_user)
     async with context.this_site():
         state_dir = context.reloader.files.state_dir
-        await access_store(state_dir / store.directory, partial(check_default_store, store))
+        check = partial(check_default_store, store)
+        await (asyncio.to_thread(check) if store.pool else access_store(Path(store.directory), check))
         if store.directory == str(state_dir):
             store = DefaultStore()
         action = f"create the volumes of {context.site} in {store.describe()}"

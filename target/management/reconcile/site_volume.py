@@ -3,13 +3,14 @@
 Each change is one write of the site record, and one reload. A hand-written volume has no record, and cannot be changed.
 """
 
+import asyncio
+import logging
 import os
 import tempfile
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import count
 from pathlib import Path
 
 from storage_model.errors import UnknownName, UserError, suggest_name
@@ -20,24 +21,31 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.snapshot import SnapshotState
 from target.array.array import Array
-from target.array.backends import BackingStore
+from target.array.backends import Backend, BackingStore
 from target.array.reload import Preparation, Reloader
+from target.ceph.rbd_volume import RbdVolume
 from target.configuration.config import ArrayConfig
 from target.configuration.lun_history import first_free
 from target.configuration.pair_parameters import check_sizes
-from target.configuration.site_record import Store, VolumeRecord
+from target.configuration.site_record import DefaultStore, Store, VolumeRecord
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import Pending, VolumeConfig
+from target.management.reconcile.stores import (
+    choose_unused_store,
+    delete_file,
+    delete_store,
+    make_absolute,
+    make_relative,
+    open_pool,
+    store_exists,
+)
 from target.replication.control.control import PairControl
-from target.replication.resync.data_scan import has_data
-from target.volumes.atomic_write_log import log_path
-from target.volumes.block_device import is_block_device
-from target.volumes.encrypted_volume import key_path
-from target.volumes.file_opening import file_size, open_descriptor, probe_file
+from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
-from target.volumes.volume_identity import sidecar_path
+
+log = logging.getLogger("pairvol.management")
 
 
 class SiteVolume:
@@ -65,7 +73,7 @@ class SiteVolume:
     def path(self) -> Path | None:
         """The absolute path of the volume's file or device, if it has one."""
         file = None if (volume := self.config) is None else volume.file
-        return None if file is None else Path(os.path.abspath(self._base / file))
+        return None if file is None else Path(os.path.abspath(self.base / file))
 
     @property
     def record(self) -> VolumeRecord | None:
@@ -92,7 +100,8 @@ class SiteVolume:
         return any(not each.kind.is_temporary and each.state is SnapshotState.VALID for each in records)
 
     @property
-    def _base(self) -> Path:
+    def base(self) -> Path:
+        """The absolute directory to which relative paths refer."""
         return Path(os.path.abspath(base_directory(self._array.config)))
 
     def require(self) -> VolumeConfig:
@@ -117,31 +126,28 @@ class SiteVolume:
     # Creation
 
     async def choose_store(self, settings: VolumeSettings) -> Store:
-        """Return an unused store in the site's default place. It never exists yet, because it would hold old data."""
+        """Return an unused store in the site's default place."""
+        if (place := self._reloader.record.default_store).pool:
+            return await self._choose_unused_store(place, settings)
         return Store(file=str(await self.choose_file(settings, None)))
 
     async def choose_file(self, settings: VolumeSettings, requested: str | None, *, is_read_only: bool = False) -> Path:
         """Return the usable absolute path for a new volume: ``requested``, or else an unused one."""
-        config = self._reloader.config
-        files = {self._base / volume.file: volume.name for volume in config.volumes if volume.file is not None}
-        path = await self._find_unused_file(files) if requested is None else Path(requested)
-        if path in files:
-            raise UserError(f"{path} is the file of volume {files[path]}", fix="choose another file")
+        place = DefaultStore(self._reloader.record.default_store.directory)
+        path = Path(requested or (await self._choose_unused_store(place, settings)).location)
+        if (owner := self.list_locations().get(str(path))) is not None:
+            raise UserError(f"{path} is the file of volume {owner}", fix="choose another file")
         volume_id = await access_store(path, partial(_probe_new_file, path, settings, is_read_only))
-        await self._array.storage.served_files.check_not_copy(path, volume_id, self.name, config.volumes)
+        await self._array.storage.served_files.check_not_copy(path, volume_id, self.name, self._reloader.config.volumes)
         return path
 
-    @property
-    def default_directory(self) -> Path:
-        """The directory for new files."""
-        return self._base / self._reloader.record.default_store.directory
+    async def _choose_unused_store(self, place: DefaultStore, settings: VolumeSettings) -> Store:
+        return await choose_unused_store(place, self.base, self.name, settings, self.list_locations())
 
-    async def _find_unused_file(self, configured: Collection[Path]) -> Path:
-        for number in count(1):
-            path = self.default_directory / f"{self.name}{f'.{number}' if number > 1 else ''}.img"
-            if not (path in configured or await _exists(path) or await _exists(key_path(path))):
-                break
-        return path
+    def list_locations(self) -> dict[str, str]:
+        """Return the name of each volume of the site that has a backing store, by the path or URL of that."""
+        stores = {each.name: find_store(each, self.base) for each in self._reloader.config.volumes}
+        return {store.location: name for name, store in stores.items() if store is not None}
 
     async def create(
         self,
@@ -158,30 +164,23 @@ class SiteVolume:
         """
         record = VolumeRecord(settings, store, origin=origin, is_write_protected=is_read_only)
         if is_hidden:
-            is_new = store.file is not None and not await _exists(self._base / store.file)
+            is_new = not await store_exists(make_absolute(store, self.base))
             record = replace(record, pending=Pending.CREATE if is_new else Pending.IMPORT)
         await self.create_from_record(record)
 
     async def create_from_record(self, record: VolumeRecord) -> None:
-        """Add a volume. Its LDEV number is chosen here. If that fails, a file that it has created is deleted."""
-        path = None if record.store.file is None else self._base / record.store.file
-        is_new = path is not None and not await _exists(path)
-        used = {each.ldev for each in self._reloader.lun_history} | {
-            each.ldev for each in self._reloader.config.volumes
-        }
-        record = replace(record, ldev=first_free(used, record.settings.lun + 1, 1), store=self._shorten(record.store))
+        """Add a volume. Its LDEV number is chosen here. If that fails, a store that it has created is deleted."""
+        store = make_absolute(record.store, self.base)
+        is_new = not await store_exists(store)
+        used = {each.ldev for each in self._reloader.lun_history}
+        used |= {each.ldev for each in self._reloader.config.volumes}
+        ldev = first_free(used, record.settings.lun + 1, 1)
         try:
-            await self._write(record)
+            await self._write(replace(record, ldev=ldev, store=make_relative(store, self.base)))
         except UserError:
-            if path is not None and is_new:
-                await _delete_file(path)
+            if is_new:
+                await delete_store(store)
             raise
-
-    def _shorten(self, store: Store) -> Store:
-        """Return ``store`` with a relative path if it is a file in the state directory."""
-        if store.file is None or not Path(store.file).is_relative_to(self._base):
-            return store
-        return Store(file=str(Path(store.file).relative_to(self._base)))
 
     async def drop_registrations(self, dead_hosts: Collection[str]) -> None:
         """Durably clear the reservation state of the unpaired volume, unless other hosts have a part in it."""
@@ -212,17 +211,20 @@ class SiteVolume:
     async def clear_needs_backup(self) -> None:
         await self._write(replace(self._require_record(), needs_backup=False))
 
-    async def set_store(self, store: Store, prepare: Preparation | None = None) -> None:
-        """Record another backing store. ``prepare`` must switch a volume that is online to it."""
-        await self._write(replace(self._require_record(), store=self._shorten(store)), prepare)
+    async def set_store(self, store: Store, size_bytes: int, prepare: Preparation | None = None) -> None:
+        """Record another backing store, of ``size_bytes``. ``prepare`` must switch a volume that is online to it."""
+        record = self._require_record()
+        settings = replace(record.settings, size_bytes=size_bytes)
+        await self._write(replace(record, settings=settings, store=make_relative(store, self.base)), prepare)
 
     async def measure_store(self) -> tuple[int, bool]:
         """Return the size in bytes of the online volume's store, and whether the array can extend it.
 
-        It cannot extend a block device, an NBD export, an RBD image or a write-protected file.
+        It cannot extend a block device, an NBD export or a write-protected store.
         """
         size_bytes, is_extendable = await _measure(self._array.volumes[self.name].store)
-        return size_bytes - size_bytes % self.require().block_length, is_extendable
+        volume = self.require()
+        return size_bytes - size_bytes % volume.block_length, is_extendable and not volume.write_protected
 
     async def check_file_size(self, size_bytes: int) -> None:
         """Raise UserError if the volume's file cannot have this size, however much space is free."""
@@ -268,30 +270,33 @@ class SiteVolume:
         record = self._require_record()
         settings = replace(record.settings, mode=Mode.LOCAL, group=group, fence="never")
         await self._write(replace(record, settings=settings, origin=None, pending=pending))
-        await _delete_file(self._bitmap_path)
+        await delete_file(self._bitmap_path)
 
     async def remove(self, *, should_erase: bool) -> None:
-        """Remove the pending volume, its snapshots and its SMPL pair. With ``should_erase``, also delete its file."""
+        """Remove the pending volume, its snapshots and its SMPL pair. With ``should_erase``, also delete its store."""
         array = self._array
         volume = self.require()
-        is_paired = self._require_record().origin is not None
+        record = self._require_record()
         served = array.volumes.get(self.name)
-        erased = served.backend.regular_file if should_erase and served else None  # an offline file may be another's
+        erased = served.backend if should_erase and served else None  # the store of an offline volume may be another's
 
         async def prepare(new: ArrayConfig) -> None:
             if self.name in array.volumes:
                 with suppress(StoreUnresponsive):  # the side files stay on a hung disk, like the volume's file
                     await array.volumes[self.name].check_responds()
                     await array.snapshots.erase(self.name, "the volume was removed")
-            if erased is not None:  # first, because no record of the file remains once the volume is gone
-                await access_store(erased, partial(_erase_file, erased), CHANGE_TIMEOUT_SECONDS)
+            if erased is not None:  # first, because no record of the store remains once the volume is gone
+                await _erase_data(erased)
 
         await self._write(None, prepare)
         await array.snapshots.forget(self.name)
-        if is_paired:
-            await _delete_file(self._bitmap_path)
-        if erased is not None:
-            await _delete_file(erased)
+        if record.origin is not None:
+            await delete_file(self._bitmap_path)
+        if served is not None and record.store.rbd is not None:
+            await _release_image(record.store, served.backend.volume_id, should_remove=should_erase)
+        if erased is not None and erased.regular_file is not None:
+            await delete_file(erased.regular_file)
+        if erased is not None and (erased.regular_file or record.store.rbd):
             await array.storage.served_files.forget(volume)
 
     @property
@@ -319,23 +324,10 @@ class SiteVolume:
         await self._reloader.change_record(lambda site: site.with_volume(self.name, record), check)
 
 
-async def probe_file_data(path: Path, block_length: int) -> bool:
-    """Return whether a file or device that is not served has data, by the same test as ``pairvol cci paircreate``."""
-
-    def open_existing() -> FileVolume | None:
-        if not (is_block_device(path) or (path.exists() and path.stat().st_size)):
-            return None
-        descriptor = open_descriptor(path, False, True)  # FileVolume.open would give the file a volume ID
-        size_bytes = file_size(descriptor) // block_length * block_length
-        return FileVolume(descriptor, path, size_bytes, block_length, True, True, "")
-
-    store = await access_store(path, open_existing, discard=lambda late: late.close_now() if late else None)
-    if store is None:
-        return False
-    try:
-        return await has_data(store)
-    finally:
-        await store.close()
+def find_store(volume: VolumeConfig, base: Path) -> Store | None:
+    """Return the backing store of a volume, with an absolute path, or None if it is in memory."""
+    store = Store(volume.file, volume.nbd, volume.rbd, volume.ceph_conf, volume.ceph_user)
+    return None if store == Store() else make_absolute(store, base)
 
 
 def _probe_new_file(path: Path, settings: VolumeSettings, is_read_only: bool) -> str:
@@ -370,25 +362,30 @@ def _find_volume(config: ArrayConfig, name: str) -> VolumeConfig | None:
 
 async def _measure(store: BackingStore) -> tuple[int, bool]:
     if isinstance(store, FileVolume):
-        return await access_store(store.path, store.file_bytes), not (store.read_only or store.is_device)
-    return (store.backing_bytes, False) if isinstance(store, NetworkVolume) else (store.size_bytes, True)
+        return await access_store(store.path, store.file_bytes), not store.is_device
+    if isinstance(store, NetworkVolume):
+        return store.backing_bytes, isinstance(store, RbdVolume)
+    return store.size_bytes, True
 
 
-async def _exists(path: Path) -> bool:
-    return await access_store(path, partial(os.path.lexists, path))
+async def _erase_data(backend: Backend) -> None:
+    """Durably discard the data of a regular file or an RBD image."""
+    if (path := backend.regular_file) is not None:
+        await access_store(path, partial(_erase_file, path), CHANGE_TIMEOUT_SECONDS)
+    elif isinstance(backend.store, RbdVolume):
+        log.info("%s: erasing its data, which can take minutes", backend.store.name)
+        await backend.store.discard_all()
 
 
 def _erase_file(path: Path) -> None:
-    """Durably discard the data of a file. Blocks."""
     with path.open("r+b", buffering=0) as file:
         file.truncate(0)
         os.fsync(file.fileno())
 
 
-async def _delete_file(path: Path) -> None:
-    def delete() -> None:
-        for each in (sidecar_path(path), log_path(path), path):
-            with suppress(OSError):
-                each.unlink()
-
-    await access_store(path, delete, CHANGE_TIMEOUT_SECONDS)
+async def _release_image(store: Store, volume_id: str, *, should_remove: bool) -> None:
+    try:
+        await asyncio.to_thread(open_pool(store).release_image, volume_id, should_remove=should_remove)
+    except UserError as error:
+        outcome = "the empty image remains, for rbd rm" if should_remove else "no other array can serve it"
+        log.warning("%s; %s", error, outcome)

@@ -39,7 +39,7 @@ def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
         args.link_port,
         http,
         listen=None if args.listen is None else _parse_listen(args.listen),
-        default_store=None if args.store is None else parse_default_store(args.store, None, None),
+        default_store=None if args.store is None else parse_default_store(args.store, args.ceph_conf, args.ceph_user),
     )
 
 

@@ -21,7 +21,7 @@ from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
 from target.configuration.derivation import WEB_PASSWORD
 from target.configuration.site_record import DefaultStore, Setup
-from target.management.reconcile.site_volume import probe_file_data
+from target.management.reconcile.stores import probe_file_data
 from target.management.setup.default_store import check_default_store
 from target.management.setup.exchange import IssuerUnavailable, JoinReply, record_joined, redeem
 from target.management.setup.options import LINK_PORT, VAULT_PORT
@@ -277,8 +277,9 @@ async def join(
             _pass_join_to_array(site)
             return site.describe(peer_site=token.issuer, status="pending", reason=str(error), volumes=[])
         if is_stopped:
+            stores = await reply.choose_stores(site.record, state_dir, site.joins.files)
             directory.save_catalog(directory.load_catalog().merge(reply.catalog))
-            site.record = reply.apply_to(site.record, token, site.joins.files)
+            site.record = reply.apply_to(site.record, token, stores)
             site.save()
             record_joined(directory, token)
         else:

@@ -23,6 +23,7 @@ from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.protocol.management import JsonObject
 from target.configuration.site_record import Peer, Setup, SiteRecord, Store, VolumeRecord
 from target.configuration.volumes import check_name
+from target.management.reconcile.stores import choose_unused_store, make_relative
 from target.management.setup.site_directory import Joins, SiteDirectory, digest
 from target.network.dialer import WrongServer, describe_network_error, dial
 from target.network.key_pair import KeyPair
@@ -180,15 +181,22 @@ class JoinReply(Message, frozen=True):
         if any(volume.store != Store() or volume.origin is None for volume in self.volumes.values()):
             raise ValueError("it has a volume that only this site may define")
 
-    def apply_to(self, record: SiteRecord, token: JoinToken, files: Mapping[str, str]) -> SiteRecord:
-        """Return the record of the joined site. ``files`` has its chosen stores. Raises UserError."""
+    async def choose_stores(self, record: SiteRecord, state_dir: Path, files: Mapping[str, str]) -> dict[str, Store]:
+        """Return a store for each volume: that in ``files``, or else an unused one. Raises UserError."""
+        stores = {name: Store(path) for name, path in files.items()}
+        for name in sorted(self.volumes.keys() - files.keys() - record.volumes.keys()):
+            check_name(name, "volume name")
+            taken = [each.location for each in stores.values()]
+            settings = self.volumes[name].settings
+            stores[name] = await choose_unused_store(record.default_store, state_dir, name, settings, taken)
+        return {name: make_relative(store, state_dir) for name, store in stores.items()}
+
+    def apply_to(self, record: SiteRecord, token: JoinToken, stores: Mapping[str, Store]) -> SiteRecord:
+        """Return the record of the joined site. ``stores`` is the result of :meth:`choose_stores`."""
         peer = Peer(token.issuer, token.address, (self.certificate,))
         for name, volume in self.volumes.items():
-            default = record.default_store.make_store(check_name(name, token.issuer))
             if name not in record.volumes:  # otherwise this repeats a join, or the reconciler reports the conflict
-                record = record.with_volume(
-                    name, replace(volume, store=Store(files[name]) if name in files else default)
-                )
+                record = record.with_volume(name, replace(volume, store=stores[name]))
         return record.with_setup(lambda setup: replace(setup, peer=peer))
 
 

@@ -307,9 +307,7 @@ async def test_resync_is_a_job_without_a_command_and_cancel_names_the_split(site
     for site in SITES:
         (job,) = (await list_jobs(sites, site)).values()
         assert (job["command"], job["progress"]["text"]) == ("resync db", "copying db")
-        with pytest.raises(
-            UserError, match=r"cannot be cancelled; to stop the copy, run pairvol pair split db$"
-        ):
+        with pytest.raises(UserError, match=r"cannot be cancelled; to stop the copy, run pairvol pair split db$"):
             await manage(sites.at(site).state, "job cancel", id=job["id"])
     assert re.search(
         r"resync db +the array +copying db: \d+%, ", (await local_cli(sites.a.state, "job", "list")).output

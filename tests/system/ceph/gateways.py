@@ -5,7 +5,7 @@ import secrets
 import signal
 from pathlib import Path
 
-from target.ceph.rbd_image import ImageName
+from target.ceph.connection import ImageName
 from tests.support.array_process import ArrayProcess
 from tests.support.disk_user import DiskUser
 from tests.system.ceph.small_ceph import SmallCeph

@@ -23,9 +23,9 @@ pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager
-async def gateway_here(gateways: Gateways, tag: int, *, paired: bool = False) -> AsyncIterator[Gateway]:
+async def gateway_here(gateways: Gateways, tag: int, *, is_exclusive: bool = False) -> AsyncIterator[Gateway]:
     member = Member("7", [tag], {"write_protected": False, "physical": 512})
-    gateway = await Gateway.open(gateways.name, member, 512, paired=paired)
+    gateway = await Gateway.open(gateways.name, member, 512, is_exclusive=is_exclusive)
     try:
         yield gateway
     finally:
@@ -101,7 +101,7 @@ async def test_a_long_atomic_write_is_rolled_back_in_few_requests(
 
 
 async def test_paired_image_rejects_second_gateway_with_the_same_serial_number(gateways: Gateways) -> None:
-    async with gateway_here(gateways, 1, paired=True):
+    async with gateway_here(gateways, 1, is_exclusive=True):
         with pytest.raises(UserError, match="one gateway only"):
             async with gateway_here(gateways, 2):
                 pass

@@ -20,8 +20,9 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.volume import InTransition
 from target.ceph import membership
+from target.ceph.connection import ImageName
 from target.ceph.gateway import Gateway
-from target.ceph.rbd_image import ImageName, RbdImage
+from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import Member
 from target.harness.processes import free_port
@@ -51,7 +52,7 @@ def refusal(*arguments: str) -> str:
 
 async def served_here(gateways: Gateways) -> RbdVolume:
     """Open the image through an in-process gateway."""
-    return (await Gateway.open(gateways.name, Member("1", [1], {}), 512, paired=False)).volume
+    return (await Gateway.open(gateways.name, Member("1", [1], {}), 512, is_exclusive=False)).volume
 
 
 async def test_libiscsi_results_match_those_of_a_file_volume(
@@ -258,7 +259,7 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
         await b.until(0, PairState.PSUE)
         assert (await cli(b.port, "cci", "horctakeover", "data", "--force", "--yes-i-know", "data"))[0] == 2
         assert await content() == data + data + X
-        assert "belongs to a pair at array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
+        assert "belongs to array 30096" in await asyncio.to_thread(refusal, *gateways.words(2))
     finally:
         await arrays.stop()
 

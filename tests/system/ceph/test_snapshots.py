@@ -47,7 +47,7 @@ async def test_changes_restore_and_space_are_right_and_a_removed_snapshot_is_nev
 ) -> None:
     monkeypatch.setattr(rbd_snapshots, "_POLL_SECONDS", 0.1)
     monkeypatch.setattr(rbd_snapshots, "CREATE_TIMEOUT_SECONDS", SECONDS)
-    volume = (await Gateway.open(gateways.name, Member("1", [1], {}), 512, paired=True)).volume
+    volume = (await Gateway.open(gateways.name, Member("1", [1], {}), 512, is_exclusive=True)).volume
     files, snapshots = FakeSideFiles(Power(0)), ArraySnapshots(FakeCatalog(Power(0)), lambda: 0, asyncio.sleep)
     rbd = RbdSnapshots(volume, files, has_durable_catalog=True)
     try:

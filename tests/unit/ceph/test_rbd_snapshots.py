@@ -12,7 +12,8 @@ from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport, SnapshotKind, SnapshotState
 from storage_model.volume import InStandby, InTransition, SpaceExhausted
 from target.ceph import rbd_snapshots
-from target.ceph.rbd_image import ImageName, ImageUnusable, RbdImage
+from target.ceph.connection import ImageName, ImageUnusable
+from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.rbd_volume import RbdVolume
 from target.harness.waiting import wait_until

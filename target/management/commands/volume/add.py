@@ -53,7 +53,7 @@ from target.management.commands.volume.grouping import check_rules, list_schedul
 from target.management.execution.context import Context, Wait, require_trusted_link, step
 from target.management.execution.space import list_store_needs, measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
-from target.management.reconcile.site_volume import probe_file_data
+from target.management.reconcile.stores import probe_file_data
 from target.pair_control.progress import measure_progress
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
@@ -206,11 +206,11 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
     ):
         if is_invalid:
             raise UserError(message, fix="")
-    if request.quorum and wanted.online_pairing_obstacle:
-        problem = f"volume {request.name} cannot be a quorum disk: it {wanted.online_pairing_obstacle}"
+    if request.quorum and wanted.pairing_obstacle:
+        problem = f"volume {request.name} cannot be a quorum disk: it {wanted.pairing_obstacle}"
         raise UserError(problem, fix="omit that option, or --quorum")
-    if mode is not Mode.LOCAL and wanted.online_pairing_obstacle:
-        problem = f"volume {request.name} cannot be replicated: it {wanted.online_pairing_obstacle}"
+    if mode is not Mode.LOCAL and wanted.pairing_obstacle:
+        problem = f"volume {request.name} cannot be replicated: it {wanted.pairing_obstacle}"
         raise UserError(problem, fix="omit that option, or add it with --local")
     group = _choose_group(context, request)
     geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
@@ -233,12 +233,12 @@ async def _find_size(
 ) -> int:
     """Return the requested size in bytes, or else that of the existing volume or store. Raises UserError.
 
-    It is 0 for a new local volume on a server, which may accept only one connection, as qemu-nbd does by default.
+    It is 0 for a new local volume on an NBD server, which may accept only one connection, as qemu-nbd does by default.
     """
     if wanted.size_bytes is not None:
         return wanted.size_bytes
     if sites[0].facts.volume is None and (request.file or wanted.remote_url):
-        is_needed = request.file or request.mode is not Mode.LOCAL
+        is_needed = request.nbd is None or request.mode is not Mode.LOCAL
         return await measure_backend(wanted, context.array.config) if is_needed else 0
     for _, volume in list_replicas(sites):
         return volume.settings.size_bytes

@@ -123,7 +123,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeFacts:
         is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
         has_snapshots=bool(snapshots),
         group_snapshots=tuple(each.name for each in snapshots if array.snapshots.list_records(number=each.number)[1:]),
-        pairing_obstacle=own.online_pairing_obstacle,
+        pairing_obstacle=own.pairing_obstacle,
     )
 
 

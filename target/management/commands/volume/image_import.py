@@ -65,6 +65,12 @@ async def _check_options(context: Context, request: VolumeAddRequest, source: Pa
         raise UserError(f"--from cannot be combined with --{min(excluded).replace('_', '-')}", fix="omit one of them")
     if open_volume(context, request.name).config is not None:
         raise _explain_existing(request.name, context.site)
+    if request.file is None and (pool := context.record.default_store.pool):
+        raise UserError(
+            f"--from writes only files, and the default store of {context.site} is a Ceph pool",
+            fix=f"add --file PATH, or run qemu-img convert -O raw {source} rbd:{pool}/{request.name}, and replace"
+            f" --from with --rbd {pool}/{request.name}",
+        )
     if request.file is not None and await access_store(Path(request.file), partial(os.path.lexists, request.file)):
         raise UserError(
             f"--file {request.file} exists, and --from overwrites nothing",

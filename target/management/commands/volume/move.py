@@ -26,12 +26,11 @@ from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
-from target.configuration.site_record import Store
+from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.snapshots import list_abort_losses
 from target.management.commands.volume.accept import (
     adopt_store,
-    find_path,
     list_replica_losses,
     list_snapshot_losses,
     renew_wwid,
@@ -39,7 +38,8 @@ from target.management.commands.volume.accept import (
 from target.management.commands.volume.facts import VolumeRequest, measure_data, open_volume
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
-from target.management.reconcile.site_volume import probe_file_data
+from target.management.reconcile.site_volume import SiteVolume, find_store
+from target.management.reconcile.stores import check_can_hold, make_absolute, open_pool, probe_file_data, store_exists
 from target.pair_control.progress import measure_progress
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
@@ -74,20 +74,20 @@ class _PairRequest(Request, frozen=True):
 
 
 class _Order(Request, frozen=True):
-    """The replica of ``pair`` moves to ``file``, or to a new file. ``accepted`` has the confirmed losses."""
+    """The replica of ``pair`` moves to ``store``, or to a new one. ``accepted`` has the confirmed losses."""
 
     pair: str
-    file: str | None = None
+    store: Store | None = None
     accepted: tuple[Loss, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class _Move:
-    """The planned move of the local replica. ``is_done`` is True if an earlier run has given it the store ``path``."""
+    """The planned move of the local replica. ``is_done`` is True if an earlier run has given it ``store``."""
 
     volume: VolumeConfig
     pair: PairConfig
-    path: Path
+    store: Store
     size_bytes: int
     plan: Plan
     is_done: bool = False
@@ -102,11 +102,12 @@ async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceRe
     (_, pair), is_here = _find_replica(context.reloader.config, request.name), config.is_this_site(request.site)
     if request.file is not None and not is_here:
         raise _refuse_file(config.peer_site_name)
+    store = None if request.file is None else Store(file=request.file)
     async with context.both_sites() as peer:
         site: Site = context if is_here else peer
-        plan = await site.run(plan_replacement, _Order(pair.name, request.file))
+        plan = await site.run(plan_replacement, _Order(pair.name, store))
         await context.present(plan)
-        result = await site.run(replace_store, _Order(pair.name, request.file, plan.losses))
+        result = await site.run(replace_store, _Order(pair.name, store, plan.losses))
     context.progress(f"{result.site}: the replica of {result.name} is in {result.file}")
     control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
     return replace(result, state=control.replica.state_label)
@@ -122,26 +123,24 @@ async def plan_replacement(context: Context, request: _Order) -> Plan:
 @step("volume.replace")
 async def replace_store(context: Context, request: _Order) -> ReplaceResult:
     """Change the store of the local replica, unless an earlier run has, and start the resync."""
-    move, config = await _plan_move(context, request), context.reloader.config
+    move = await _plan_move(context, request)
     if loss := _find_unconfirmed_loss(move, request):
         raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairvol health")
-    volume, path, control = move.volume, move.path, _find_control(context, request.pair)
+    volume = open_volume(context, move.volume.name)
+    location = move.store.location
     if move.is_done:
-        assert control is not None and volume.file is not None
-        if find_path(config, _find_replica(config, volume.name)[0]) != path:
-            await open_volume(context, volume.name).set_store(Store(file=volume.file))
+        control = _require_control(context, request.pair)
+        if find_store(_find_replica(context.reloader.config, volume.name)[0], volume.base) != move.store:
+            await volume.set_store(move.store, move.size_bytes)
         if control.replica.is_rolled_back:
             await context.array.restores.abandon(volume.name)
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
-        return ReplaceResult(volume.name, context.site, str(path), None, False, "")
-    old = volume.remote_url or find_path(config, volume)
-    try:
-        await access_store(path, partial(_create_if_empty, path, move.size_bytes), CHANGE_TIMEOUT_SECONDS)
-    except OSError as error:
-        raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
-    async with context.intending(resume_move, request.pair, replace(request, file=str(path))):
-        await _switch(context, move)
-    return ReplaceResult(volume.name, context.site, str(path), str(old), True, "")
+        return ReplaceResult(volume.name, context.site, location, None, False, "")
+    old = find_store(move.volume, volume.base)
+    volume_id = await _create_store(move)
+    async with context.intending(resume_move, request.pair, replace(request, store=move.store)):
+        await _switch(context, move, volume_id)
+    return ReplaceResult(volume.name, context.site, location, None if old is None else old.location, True, "")
 
 
 @intent("volume move")
@@ -220,7 +219,7 @@ def _require_control(context: Context, pair: str) -> PairControl:
 
 async def _plan_move(context: Context, order: _Order) -> _Move:
     config, array, site, name = context.reloader.config, context.array, context.site, order.pair
-    if order.file is not None and not context.is_local:
+    if order.store is not None and not context.is_local:
         raise _refuse_file(site)
     if (pair := next((each for each in config.pairs if each.name == name), None)) is None:
         raise UserError(f"pair {name} is not configured", fix="see pairvol volume list")
@@ -231,14 +230,18 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
         raise UserError(
             f"pair {name} has not been created, so there is no second copy", fix=f"run pairvol cci paircreate {name}"
         )
-    old, path = find_path(config, volume), None if order.file is None else Path(order.file)
+    site_volume = open_volume(context, volume.name)
+    place = context.record.default_store
+    old = find_store(volume, site_volume.base)
+    store = order.store
     size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
     is_intact = control is not None and await _is_store_intact(array.volumes[volume.name].store)
     if not volume.is_managed:  # only its operator may give it another path
-        if old is None or path not in (None, old):
+        if volume.file is None or store not in (None, old):
             volume.check_is_managed(_HAND_WRITTEN_FIX)
-        path = old
-    is_done = control is not None and is_intact and await _is_replaced(control.replica, old, path)
+        store = old
+    is_generated = old is not None and _is_generated(old, volume.name, place)
+    is_done = control is not None and is_intact and await _is_replaced(control.replica, old, store, is_generated)
     if control is not None and not is_done and (is_intact or is_stalled(array.volumes[volume.name].store)):
         volume.check_is_managed(_HAND_WRITTEN_FIX)
     if is_done and control is not None and old is not None and not control.replica.is_rolled_back:
@@ -247,16 +250,18 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
     discards_writes, space = bool(losses), list[SpaceNeed]()
     if is_done:
         assert control is not None and old is not None
-        path, has_own_data = old, await has_data(control.replica.volume)
+        store = old
+        has_own_data = await has_data(control.replica.volume)
     else:
-        path = path or await _choose_new_file(
-            open_volume(context, volume.name).default_directory, volume, old, size_bytes
-        )
-        has_own_data = await _is_in_use(path, volume, size_bytes)
-        volume_id = await access_store(path, partial(read_volume_id, path)) or ""
-        await array.storage.served_files.check_not_copy(path, volume_id, volume.name, config.volumes)
-        data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.thin else size_bytes
-        space += await list_store_needs(array, path, data_bytes)
+        store = store or await _choose_new_store(site_volume, place, size_bytes)
+        has_own_data = False
+        if store.file is not None:
+            path = Path(store.file)
+            has_own_data = await _is_in_use(path, volume, size_bytes)
+            volume_id = await access_store(path, partial(read_volume_id, path)) or ""
+            await array.storage.served_files.check_not_copy(path, volume_id, volume.name, config.volumes)
+            data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.thin else size_bytes
+            space += await list_store_needs(array, path, data_bytes)
         losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
     if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:
         losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
@@ -264,14 +269,14 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
         group = [build_pair_status(each) for each in control.group.replicas.values()]
         losses += filter(None, [find_resync_tear([status], group, status.peer_name)])
     if has_own_data:
-        losses.append(Loss(LossKind.DATA, f"the data in {path} is overwritten"))
+        losses.append(Loss(LossKind.DATA, f"the data in {store.location} is overwritten"))
     if is_intact and status.replication_state is PairState.PAIR:
         losses.append(Loss(LossKind.REDUNDANCY, f"volume {volume.name} has only one replica until the copy has ended"))
-    action = f"copy volume {volume.name} from {config.peer_site_name} to {path} at {site}"
+    action = f"copy volume {volume.name} from {config.peer_site_name} to {store.location} at {site}"
     if status.is_stretched and status.role is PairRole.P_VOL:
         action += f", and make {config.peer_site_name} the primary site of group {pair.group}"
     plan = Plan((action,), tuple(dict.fromkeys(losses)), tuple(space))
-    return _Move(volume, pair, path, size_bytes, plan, is_done, discards_writes)
+    return _Move(volume, pair, store, size_bytes, plan, is_done, discards_writes)
 
 
 async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -> list[Loss]:
@@ -310,7 +315,7 @@ async def _is_store_intact(store: BackingStore) -> bool:
     return False
 
 
-async def _is_replaced(replica: Replica, current: Path | None, wanted: Path | None) -> bool:
+async def _is_replaced(replica: Replica, current: Store | None, wanted: Store | None, is_generated: bool) -> bool:
     """Return True if the replica's intact store ``current`` is the one that the command would give it."""
     if current is None or wanted not in (None, current):
         return False
@@ -318,24 +323,42 @@ async def _is_replaced(replica: Replica, current: Path | None, wanted: Path | No
         return wanted is not None or not await has_data(replica.volume)
     if replica.has_lost_writes or replica.identity.serial in replica.record.disk_failed:
         return False
-    is_generated = re.fullmatch(rf"{re.escape(replica.identity.volume_name)}\.[0-9]+\.img", current.name) is not None
     return wanted is not None or (is_generated and replica.state in (PairState.COPY, PairState.PAIR))
 
 
-async def _choose_new_file(directory: Path, volume: VolumeConfig, old: Path | None, size_bytes: int) -> Path:
-    """Return an unused path: beside the old file if that is missing, or else in ``directory``. Raises UserError.
+def _is_generated(store: Store, name: str, place: DefaultStore) -> bool:
+    """Return True if a move of the volume ``name`` may have chosen ``store``, with the default store ``place``."""
+    parent, _, own_name = (store.file or store.rbd or "").rpartition("/")
+    is_in_place = bool(store.rbd) == bool(place.pool) and (place.pool or place.directory) in ("", parent)
+    return is_in_place and re.fullmatch(rf"{re.escape(name)}\.[0-9]+(\.img)?", own_name) is not None
 
-    An empty file that an interrupted command has left behind is used again.
+
+async def _choose_new_store(volume: SiteVolume, place: DefaultStore, size_bytes: int) -> Store:
+    """Return an unused store in ``place``. Raises UserError.
+
+    Without a chosen default store, a missing file is replaced in its own directory. An empty file that an interrupted
+    command has left behind is used again.
     """
+    assert volume.record is not None
+    check_can_hold(place, volume.name, volume.record.settings)
     with suppress(OSError, StoreUnresponsive):
-        if old is not None and await access_store(old, partial(_is_missing_file, old)):
-            directory = old.parent
+        old = volume.path
+        if place == DefaultStore() and old is not None and await access_store(old, partial(_is_missing_file, old)):
+            place = DefaultStore(str(old.parent))
+    taken = {*volume.list_locations(), str(volume.path), volume.require().remote_url}
     for number in range(2, MAX_GENERATED_NAMES):
-        path = directory / f"{volume.name}.{number}.img"
-        with suppress(UserError):
-            if path != old and not await _is_in_use(path, volume, size_bytes):
-                return path
-    raise UserError(f"{directory} has no unused name for volume {volume.name}", fix="choose one with --file")
+        store = make_absolute(place.make_store(volume.name, number), volume.base)
+        if store.location not in taken and await _is_unused(store, volume.require(), size_bytes):
+            return store
+    raise UserError(f"{place.describe()} has no unused name for volume {volume.name}", fix="choose one with --file")
+
+
+async def _is_unused(store: Store, volume: VolumeConfig, size_bytes: int) -> bool:
+    if store.file is None:
+        return not await store_exists(store)
+    with suppress(UserError):
+        return not await _is_in_use(Path(store.file), volume, size_bytes)
+    return False
 
 
 def _is_missing_file(path: Path) -> bool:
@@ -353,6 +376,20 @@ async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
 
 
 # Execution
+
+
+async def _create_store(move: _Move) -> str:
+    """Create the new store unless it exists, and return its volume ID, or "" if it has none yet. Raises UserError."""
+    if move.store.file is None:
+        return await asyncio.to_thread(open_pool(move.store).create_image, move.size_bytes)
+    path = Path(move.store.file)
+    probe = partial(probe_file, path, move.size_bytes, move.volume.block_length, thin=move.volume.thin)
+    try:
+        await access_store(path, partial(_create_if_empty, path, move.size_bytes), CHANGE_TIMEOUT_SECONDS)
+    except OSError as error:
+        raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
+    volume_id, _ = await access_store(path, partial(probe, read_only=True, is_served=False))
+    return volume_id
 
 
 def _create_if_empty(path: Path, size_bytes: int) -> None:
@@ -401,9 +438,11 @@ async def _swap_store(array: Array, control: PairControl, volume: VolumeConfig, 
     control.group.send_status()
 
 
-async def _switch(context: Context, move: _Move) -> None:
+async def _switch(context: Context, move: _Move, volume_id: str) -> None:
     """Move the replica to its new store, persist that, and start the resync. Hosts at this site retry meanwhile."""
-    volume, pair, path, force = move.volume, move.pair, move.path, move.discards_writes
+    volume = move.volume
+    pair = move.pair
+    force = move.discards_writes
     array, control = context.array, _find_control(context, pair.name)
 
     async def before_reload(config: ArrayConfig) -> None:
@@ -411,21 +450,20 @@ async def _switch(context: Context, move: _Move) -> None:
         if _find_control(context, pair.name) is not control:
             raise UserError(f"a reload has changed pair {pair.name}", fix="repeat the command")
         if control is None:
-            probe = partial(probe_file, path, move.size_bytes, new.block_length, thin=new.thin)
-            volume_id, _ = await access_store(path, partial(probe, read_only=True, is_served=False))
             await adopt_store(array, new, volume_id)
         else:
             await _swap_store(array, control, new, force=force)
 
     async with _hosts_held(array, volume):
         if volume.is_managed:
-            await open_volume(context, volume.name).set_store(Store(file=str(path)), before_reload)
+            await open_volume(context, volume.name).set_store(move.store, move.size_bytes, before_reload)
         else:
             await context.reloader.reapply(before_reload)
-        log.warning("volume %s: backing store %s -> %s", volume.name, volume.remote_url or volume.file, path)
+        old = volume.remote_url or volume.file
+        log.warning("volume %s: backing store %s -> %s", volume.name, old, move.store.location)
         if (successor := _find_control(context, pair.name)) is None:
             raise UserError(
-                f"volume {volume.name} has its new file, but stays offline",
+                f"volume {volume.name} has its new store, but stays offline",
                 fix=f"see pairvol health. If another volume of group {pair.group} is lost too, replace that one next",
             )
         if control is not None:

@@ -28,6 +28,8 @@ from storage_model.management.volumes import (
     VolumeSetRequest,
 )
 from storage_model.pair.states import PairRole
+from target.ceph.rbd_snapshots import NAME_PREFIX
+from target.ceph.rbd_volume import RbdVolume
 from target.configuration.volumes import Pending, check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
@@ -190,12 +192,22 @@ def _find_imposed_removal(context: Context, name: str) -> Removal | None:
 
 
 async def _check_erasable(context: Context, volume: SiteVolume) -> None:
-    """Raise UserError unless the volume has a file that responds, and is known to be its own."""
-    if volume.name not in context.array.volumes:  # its file may be unmounted, or have been swapped with another
-        raise UserError(f"volume {volume.name} is offline, so {volume.path} may not be its file", fix="omit --erase")
-    if context.array.volumes[volume.name].backend.regular_file is None:
-        raise UserError(f"--erase deletes only regular files, and volume {volume.name} has none", fix="omit the option")
-    await context.array.volumes[volume.name].check_responds()
+    """Raise UserError unless the volume has a file or an RBD image that responds, and is known to be its own."""
+    if (served := context.array.volumes.get(volume.name)) is None:  # its store may be unmounted, or swapped
+        location = volume.path or volume.require().remote_url
+        raise UserError(f"volume {volume.name} is offline, so {location} may not be its store", fix="omit --erase")
+    await served.check_responds()
+    if isinstance(served.store, RbdVolume):
+        await _check_has_only_own_snapshots(served.store)
+    elif served.backend.regular_file is None:
+        problem = f"--erase deletes only regular files and RBD images, and volume {volume.name} has neither"
+        raise UserError(problem, fix="omit the option")
+
+
+async def _check_has_only_own_snapshots(store: RbdVolume) -> None:
+    if foreign := [name for name in await store.image.list_snapshots() if not name.startswith(NAME_PREFIX)]:
+        fix = f"run rbd snap rm {store.image.name.spec}@{foreign[0]}, or omit --erase"
+        raise UserError(f"{store.name} has snapshots that pairvol has not made", fix=fix)
 
 
 def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
@@ -206,7 +218,7 @@ def _plan_absent_peer(change: CatalogChange, name: str) -> Plan:
         " acknowledged writes alone, they are never replicated, and the removal needs a confirmation there)"
     )
     return Plan(
-        (f"remove volume {name} at {peer} when it connects, and keep its file",), (Loss(LossKind.HOST_DISK, text),)
+        (f"remove volume {name} at {peer} when it connects, and keep its store",), (Loss(LossKind.HOST_DISK, text),)
     )
 
 

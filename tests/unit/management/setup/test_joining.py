@@ -1,6 +1,7 @@
 """The configuration that a joining site accepts from the issuer of its token."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -35,15 +36,18 @@ def test_issuer_cannot_name_a_store_or_add_a_local_volume(volume: VolumeRecord) 
         receive(db=volume)
 
 
-def test_name_of_a_volume_cannot_lead_out_of_the_default_store() -> None:
+async def test_name_of_a_volume_cannot_lead_out_of_the_default_store(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="is not a name"):
-        receive(**{"../db": REPLICA}).apply_to(RECORD, TOKEN, {})
+        await receive(**{"../db": REPLICA}).choose_stores(RECORD, tmp_path, {})
 
 
-def test_replicas_are_in_the_default_store_unless_the_operator_has_chosen_one() -> None:
-    record = replace(RECORD, default_store=DefaultStore("/srv"))
-    joined = receive(db=REPLICA, log=REPLICA).apply_to(record, TOKEN, {"log": "/dev/vg0/log"})
-    assert {name: each.store.file for name, each in joined.volumes.items()} == {
-        "db": "/srv/db.img",
+async def test_replicas_get_unused_files_in_the_default_store_unless_the_operator_has_chosen(tmp_path: Path) -> None:
+    record = replace(RECORD, default_store=DefaultStore(str(tmp_path)))
+    (tmp_path / "old.img").write_text("the data of an earlier installation")
+    reply = receive(db=REPLICA, log=REPLICA, old=REPLICA)
+    stores = await reply.choose_stores(record, tmp_path / "state", {"log": "/dev/vg0/log"})
+    assert {name: each.store.file for name, each in reply.apply_to(record, TOKEN, stores).volumes.items()} == {
+        "db": f"{tmp_path}/db.img",
         "log": "/dev/vg0/log",
+        "old": f"{tmp_path}/old.2.img",
     }

@@ -1,0 +1,79 @@
+"""The creation and removal of RBD images. [IO]"""
+
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from storage_model.errors import UserError
+from storage_model.volume import VolumeError
+from target.ceph.connection import CephConnection, name_record_object
+from target.ceph.rbd_snapshots import NAME_PREFIX
+
+OSD_TIMEOUT_SECONDS = 20
+_TIMEOUTS = dict.fromkeys(("rados_osd_op_timeout", "rados_mon_op_timeout"), str(OSD_TIMEOUT_SECONDS))
+
+
+class RbdPool(CephConnection):
+    """The pool of the image ``name``, which no gateway of this array has open.
+
+    Each method makes its own connection, blocks for a limited time, and raises UserError.
+    """
+
+    def check(self) -> None:
+        """Raise UserError unless the user may list the images of the pool, and its namespace exists."""
+        with self._connected():
+            if (namespace := self._pool.nspace) and not self._rbd.RBD().namespace_exists(self._pool, namespace):
+                place = self.name.spec.removesuffix("/")
+                raise UserError(f"{self.name} does not exist", fix=f"run rbd namespace create {place}")
+            self._rbd.RBD().list(self._pool)
+
+    def has_image(self) -> bool:
+        with self._connected(), suppress(self._rbd.ImageNotFound):
+            self._rbd.Image(self._pool, self.name.image, read_only=True).close()
+            return True
+        return False
+
+    def create_image(self, size_bytes: int) -> str:
+        """Create the image unless it exists, and return its volume ID."""
+        rbd = self._rbd
+        features = rbd.RBD_FEATURE_LAYERING | rbd.RBD_FEATURE_EXCLUSIVE_LOCK | rbd.RBD_FEATURE_DEEP_FLATTEN
+        features |= rbd.RBD_FEATURE_OBJECT_MAP | rbd.RBD_FEATURE_FAST_DIFF
+        with self._connected():
+            with suppress(rbd.ImageExists):
+                rbd.RBD().create(self._pool, self.name.image, size_bytes, old_format=False, features=features)
+            with rbd.Image(self._pool, self.name.image, read_only=True) as image:
+                return self._identify(image)
+
+    def release_image(self, volume_id: str | None, *, should_remove: bool) -> None:
+        """Delete the image's gateway record, so that any array may serve it, unless it has another ``volume_id``.
+
+        With ``should_remove``, also delete the image and the array's snapshots of it.
+        """
+        with self._connected(), suppress(self._rbd.ImageNotFound):
+            with self._rbd.Image(self._pool, self.name.image) as image:
+                if volume_id not in (None, self._identify(image)):
+                    return
+                objects = [name_record_object(image.id())]
+                for snapshot in list(image.list_snaps()) if should_remove else ():
+                    if snapshot["name"].startswith(NAME_PREFIX):
+                        image.remove_snap(snapshot["name"])
+            if should_remove:
+                self._rbd.RBD().remove(self._pool, self.name.image)
+                objects.append(f"{objects[0]}.undo")
+            for each in objects:
+                with suppress(self._rados.ObjectNotFound):
+                    self._pool.remove_object(each)
+
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        causes = self._denial | {
+            errno.ETIMEDOUT: f"no response from the OSDs within {OSD_TIMEOUT_SECONDS} s",
+            errno.EBUSY: "another client has it open",
+        }
+        try:
+            with self._exit_stack:
+                self._connect(_TIMEOUTS)
+                with self._translate_errors(causes):
+                    yield
+        except VolumeError as error:
+            raise UserError(str(error), fix="check --ceph-conf, --ceph-user and ceph status") from None

@@ -1,0 +1,230 @@
+"""Two sites whose default stores are Ceph pools, managed by commands alone, while a host verifies its data."""
+
+import asyncio
+import itertools
+import json
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from target.harness.waiting import wait_until
+from tests.matrix.hosts import GOOD, REGIONS, ZEROS, Contents, Host
+from tests.system.ceph.small_ceph import SmallCeph
+
+MIB = 1 << 20
+
+
+class PoolSites:
+    """berlin and paris with a witness, each with a namespace of the pool, and a host that has the volume at LUN 0."""
+
+    def __init__(self, ceph: SmallCeph, directory: Path) -> None:
+        self.ceph = ceph
+        self.sites = ManagedSites(directory)
+        self.places = {site: f"rbd/{site}-{secrets.token_hex(4)}" for site in ("berlin", "paris")}
+        self.host = Host("node")
+        self.contents = Contents()
+        self._labels = (f"write {number}" for number in itertools.count())
+
+    async def start(self) -> None:
+        sites = self.sites
+        for place in self.places.values():
+            self.ceph.run("rbd", "namespace", "create", place)
+        await sites.witness.start()
+        done = await sites.berlin.pairvol("init", *self.name_store("berlin"), "--json")
+        sites.berlin.settings = json.loads(done.output or done.error)
+        await sites.berlin.start()
+        await self.join(sites.paris, sites.berlin.settings["token"])
+        await self.run(f"witness set {sites.witness.direct_url}")
+
+    def name_store(self, site: str) -> list[str]:
+        return ["--store", f"rbd:{self.places[site]}", "--ceph-conf", str(self.ceph.conf)]
+
+    async def join(self, machine: ManagedSite, token: str) -> None:
+        done = await machine.pairvol("join", token, *self.name_store(machine.site), "--json")
+        assert done.status == 0, done.error
+        machine.settings = json.loads(done.output)
+        await machine.start()
+        await self.sites.linked()
+
+    async def run(self, command_line: str, site: str = "berlin") -> Any:
+        """Run a ``pairvol`` command that must succeed, and return its result."""
+        done = await self.sites.cli(site, *command_line.split(), "--json")
+        assert done.status == 0, done.output + done.error
+        return json.loads(done.output)
+
+    async def refuse(self, command_line: str) -> str:
+        done = await self.sites.cli("berlin", *command_line.split())
+        assert done.status != 0, done.output
+        return done.error
+
+    async def add_volume(self, options: str) -> None:
+        await self.run(f"volume add db 16M {options}")
+        await self.run(f"host add {self.host.iqn} --volume db --no-chap")
+
+    def list_images(self, site: str) -> dict[str, int]:
+        """Return the size in bytes of each image of a site, as Ceph reports it."""
+        rows = json.loads(self.ceph.run("rbd", "ls", "--long", "--format=json", self.places[site]))
+        return {row["image"]: row["size"] for row in rows if "snapshot" not in row}
+
+    async def write(self, site: str, region: int) -> bool:
+        label = next(self._labels)
+        regions = range(region, region + 1)
+        is_acknowledged = await self.host.write(self.sites[site], 0, regions, label) == GOOD
+        self.contents.record(regions, label, is_acknowledged=is_acknowledged)
+        return is_acknowledged
+
+    async def verify(self, site: str) -> None:
+        async def is_served() -> bool:
+            path = await self.host.find_path(self.sites[site], 0)
+            return path is not None and path.is_active
+
+        await wait_until(is_served, within=60, what=f"{site} serves the volume")
+        labels = await self.host.read(self.sites[site], 0)
+        assert labels is not None and set(labels) != {ZEROS}
+        assert self.contents.describe_difference(labels) == ""
+
+    @asynccontextmanager
+    async def writing(self, site: str) -> AsyncIterator[None]:
+        """Keep the host writing during the block, and verify its data afterwards."""
+        has_ended = False
+
+        async def write_until_end() -> None:
+            regions = itertools.cycle(range(REGIONS))
+            while not has_ended:
+                await self.write(site, next(regions))
+
+        assert await self.write(site, 0)
+        writer = asyncio.create_task(write_until_end())
+        try:
+            yield
+        finally:
+            has_ended = True
+            await writer
+        await self.verify(site)
+
+    async def wait_until_healthy(self) -> None:
+        async def is_healthy() -> bool:
+            return (await self.sites.cli("berlin", "health")).status == 0
+
+        await wait_until(is_healthy, within=60, what="HEALTHY")
+
+
+@pytest.fixture
+async def pools(ceph: SmallCeph, tmp_path: Path) -> AsyncIterator[PoolSites]:
+    pools = PoolSites(ceph, tmp_path)
+    try:
+        await pools.start()
+        yield pools
+    finally:
+        await pools.host.log_out()
+        await pools.sites.stop()
+    assert "Traceback" not in pools.sites.berlin.log + pools.sites.paris.log
+
+
+async def test_add_grow_snapshot_restore_and_failover(pools: PoolSites) -> None:
+    await pools.add_volume("--active-active")
+    async with pools.writing("berlin"):
+        assert (await pools.run("volume grow db 32M"))["size_bytes"] == 32 * MIB
+    assert pools.list_images("berlin") == pools.list_images("paris") == {"db": 32 * MIB}
+
+    await pools.run("snapshot create db before")
+    saved = [set(labels) for labels in pools.contents.images[0]]
+    assert all([await pools.write("paris", region) for region in range(REGIONS)])
+    await pools.host.log_out()
+    await pools.run("snapshot restore db before --force")
+    pools.contents = Contents([saved])
+    await pools.verify("berlin")
+    await pools.verify("paris")
+
+    await pools.wait_until_healthy()
+    async with pools.writing("paris"):
+        await pools.sites.berlin.process.kill()
+    assert await pools.write("paris", 1)
+    await pools.sites.berlin.start()
+    await pools.wait_until_healthy()
+    await pools.sites.paris.process.kill()
+    await pools.verify("berlin")
+
+
+async def test_local_volume_is_restored_replicated_and_erased_without_a_restart(pools: PoolSites) -> None:
+    await pools.add_volume("--local")
+    async with pools.writing("berlin"):
+        await pools.run("volume grow db 24M")
+        await pools.run("snapshot create db first")
+        await pools.run("volume set db --active-active")
+    await pools.verify("paris")
+    async with pools.writing("berlin"):
+        await pools.run("volume set db --local --force")
+    await pools.run("snapshot create db second")
+    saved = [set(labels) for labels in pools.contents.images[0]]
+    assert await pools.write("berlin", 0)
+    await pools.host.log_out()
+    await pools.run("snapshot restore db second --force")
+    pools.contents = Contents([saved])
+    await pools.verify("berlin")
+
+    await pools.host.log_out()
+    image = f"{pools.places['berlin']}/db"
+    assert "is erased" in await pools.refuse("volume remove db --erase")
+    await pools.run("volume remove db --force")
+    pools.ceph.run("rbd", "snap", "create", f"{image}@mine")
+    await pools.run(f"volume add again --local --lun 0 --rbd {image} --ceph-conf {pools.ceph.conf}")
+    assert f"rbd snap rm {image}@mine" in await pools.refuse("volume remove again --erase --force")
+    pools.ceph.run("rbd", "snap", "rm", f"{image}@mine")
+    await pools.run("snapshot create again third")
+    await pools.run("volume remove again --erase --force")
+    assert pools.list_images("berlin") == {}
+    objects = pools.ceph.run("rados", "ls", "--pool=rbd", f"--namespace={image.split('/')[1]}")
+    assert "pairvol" not in objects and "rbd_data" not in objects
+
+
+async def test_replica_moves_between_a_directory_and_a_pool(pools: PoolSites, tmp_path: Path) -> None:
+    await pools.run(f"site set --store {tmp_path}", "paris")
+    await pools.add_volume("--active-active")
+    await pools.run(f"site set {' '.join(pools.name_store('paris'))}", "paris")
+    async with pools.writing("berlin"):
+        assert (await pools.run("volume move db --site paris --force"))["is_changed"]
+        assert not (await pools.run("volume move db --site paris"))["is_changed"]
+    assert pools.list_images("paris") == {"db.2": 16 * MIB}
+    await pools.verify("paris")
+    async with pools.writing("paris"):
+        await pools.run(f"volume move db --site berlin --file {tmp_path}/berlin.img --force")
+    await pools.verify("berlin")
+
+
+async def test_removed_image_is_not_recreated_and_is_rebuilt_from_the_peer(pools: PoolSites) -> None:
+    await pools.add_volume("--active-active")
+    assert await pools.write("berlin", 5)
+    await pools.sites.paris.stop()
+    pools.ceph.run("rbd", "rm", f"{pools.places['paris']}/db")
+    await pools.sites.paris.start()
+    await pools.sites.linked()
+    assert pools.list_images("paris") == {}
+    assert "volume move db --site paris" in (await pools.sites.cli("paris", "health")).output
+    await pools.run("volume move db --site paris")
+    await pools.verify("paris")
+
+
+async def test_replacement_site_leaves_the_images_of_the_lost_one_alone(pools: PoolSites) -> None:
+    await pools.add_volume("--active-active")
+    assert await pools.write("berlin", 5)
+    await pools.sites.paris.process.kill()
+    await pools.verify("berlin")
+    token = (await pools.run("site replace paris --force"))["token"]
+    await pools.join(pools.sites.new_machine("paris"), token)
+    await pools.wait_until_healthy()
+    assert pools.list_images("paris").keys() == {"db", "db.2"}
+    await pools.verify("paris")
+
+
+async def test_unusable_pool_and_full_provisioning_are_refused(pools: PoolSites) -> None:
+    conf = f"--ceph-conf {pools.ceph.conf}"
+    assert "there is no pool other" in await pools.refuse(f"site set --store rbd:other {conf}")
+    assert "rbd namespace create rbd/other" in await pools.refuse(f"site set --store rbd:rbd/other {conf}")
+    assert "reserves no space" in await pools.refuse("volume add db 16M --full")
+    assert pools.list_images("berlin") == {}
