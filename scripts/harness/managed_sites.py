@@ -3,13 +3,16 @@
 import re
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
 from scripts.harness.witness import WitnessProcess
 from storage_model.management.witness import WitnessSettings
+from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from storage_model.protocol.management import JsonObject
+from target.faults.proxy import LinkProxy
 from target.harness.arrays import Portal
 from target.harness.processes import Completed, free_port, run_to_end
 from target.harness.site import SiteProcess
@@ -35,6 +38,20 @@ class ManagedSite(SiteProcess):
         self._log_start = 0  # where the log of the latest run begins
         super().__init__(directory, machine or site)
 
+    def put_link_behind(self, proxy: LinkProxy) -> None:
+        """Make the peer reach this site's link through the listening ``proxy``, as through NAT. Precedes the setup."""
+        assert self.options.link_port is not None
+        listen = Address(self.options.host, self.options.link_port)
+        proxy.target = listen
+        self.options = replace(self.options, link_port=proxy.address[1], listen=listen)
+
+    def use_file(self, text: str) -> Path:
+        """Write a hand-written configuration, which the array reads from its next start on. Return its path."""
+        file = self.directory / f"{self.name}.toml"
+        file.write_text(text)
+        self.arguments = ["--state-dir", str(self.state), "--config", str(file)]
+        return file
+
     def init(self, *witness: str) -> str:
         """Do the work of ``pairvol init`` in this process, and return the join token."""
         self.settings = commands.init(self.state, self.options, WitnessSettings(witness) if witness else None)
@@ -54,7 +71,8 @@ class ManagedSite(SiteProcess):
         """Run ``pairvol init`` or ``pairvol join`` with this site's name, address, ports and directory."""
         ports = f"--iscsi-port={self.options.iscsi_port}", f"--link-port={self.options.link_port}"
         own = self.site, f"--address={self.options.host}", *ports, f"--state-dir={self.state}"
-        return await run_module("target", verb, *own, *arguments)
+        listen = () if self.options.listen is None else (f"--listen={self.options.listen}",)
+        return await run_module("target", verb, *own, *listen, *arguments)
 
     async def until_linked(self) -> None:
         """Wait until the replication link is up. Raises WaitTimeout."""

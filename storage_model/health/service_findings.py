@@ -151,6 +151,8 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     condition = f"If the disk at {site} is lost"
     if losses:
         condition, command = f"{condition}, and with it {' and '.join(losses)}", f"{command} --force"
+    if volume is not None and not volume.is_managed and volume.service is not Service.OFFLINE:
+        condition += ", after naming a new one in its configuration file and restarting that array"
     return (Fix(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", command),)
 
 

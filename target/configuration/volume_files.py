@@ -32,10 +32,10 @@ def base_directory(config: ArrayConfig) -> Path:
 def check_not_misplaced(config: ArrayConfig, volume: VolumeConfig) -> None:
     """Raise UserError if a volume's file is missing and a file that probably holds its data exists elsewhere. Blocks.
 
-    Without this check, the array would create and serve an empty volume.
+    Without this check, the array would create and serve an empty volume. Only a hand-written path can be mistaken.
     """
     base = base_directory(config)
-    if volume.file is None or config.state_dir is None or os.path.exists(base / volume.file):
+    if volume.is_managed or volume.file is None or config.state_dir is None or os.path.exists(base / volume.file):
         return
     used = {(base / each.file).name for each in config.volumes if each.file is not None}
     for candidate in _candidate_paths(config, volume.file, used):

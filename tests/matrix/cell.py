@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
+from target.harness.processes import free_port
 from target.harness.waiting import WaitTimeout, wait_until
 from tests.matrix.advice import has_option, is_success, recover, run_confirmed
 from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_snapshots
@@ -134,6 +135,7 @@ class _Trial:
         return line.format(
             job=jobs[0]["id"] if jobs else 0,
             directory=installation.directory,
+            port=free_port() if "{port}" in line else 0,
             token=installation.token,
             point=installation.points[0].name if installation.points else "",
             peer=installation.peer.site,

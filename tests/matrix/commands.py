@@ -9,6 +9,7 @@ from functools import partial
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.protocol.pair_status import StatusFlag
 from target.cli.table import load_commands
+from target.harness.processes import free_port
 from tests.matrix.advice import run_confirmed
 from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES, encode_region
 from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Installation, Kind, Snapshot
@@ -108,6 +109,11 @@ async def _write_image(installation: Installation) -> None:
 
 async def _schedule_snapshots(installation: Installation) -> None:
     await installation.must(installation.sites.berlin, _SCHEDULE)
+
+
+async def _serve_web_ui(installation: Installation) -> None:
+    """Serve it beyond loopback, so that it has a password."""
+    await installation.must(installation.here, f"site set --http 0.0.0.0:{free_port()}")
 
 
 # Changes of the oracle
@@ -216,6 +222,15 @@ async def _has_new_retention(installation: Installation, site: ManagedSite) -> b
     return bool((await installation.query(site, "backup vault"))["keep"] == "300s")
 
 
+async def _has_web_ui(installation: Installation, site: ManagedSite) -> bool:
+    return "listen" in (await installation.query(site, "config show")).get("http", {})
+
+
+async def _has_new_store(installation: Installation, site: ManagedSite) -> bool:
+    own, *_ = (await installation.query(site, "site list"))["sites"]
+    return bool(own["store"] == str(installation.directory))
+
+
 def _not(effect: Effect) -> Effect:
     async def is_absent(installation: Installation, site: ManagedSite) -> bool:
         return not await effect(installation, site)
@@ -302,7 +317,7 @@ INVOCATIONS = [
         sites=("berlin",),
         needed_in=("side-files-missing",),
     ),
-    Invocation("volume-grow", "volume grow db 6M", _has_grown),
+    Invocation("volume-grow", "volume grow db 6M", _has_grown, kinds=MANAGED),
     Invocation("volume-remove", "volume remove db", _not(_has_volume("db")), kinds=MANAGED, takes_disk=True),
     Invocation(
         "volume-erase",
@@ -406,6 +421,7 @@ INVOCATIONS = [
     Invocation("site-remove", "site remove {peer}", kinds=_ONE_KIND, needed_in=()),
     Invocation("token-add", "token add ops", kinds=_ONE_KIND),
     Invocation("token-remove", "token remove unknown", kinds=_ONE_KIND),
+    Invocation("web-rekey", "site rekey web", kinds=_ONE_KIND, prepare=_serve_web_ui),
     Invocation("grant-revoke", "site revoke unknown", kinds=_ONE_KIND, needed_in=()),
     Invocation("job-cancel", "job cancel {job}", kinds=_ONE_KIND, needed_in=()),
     Invocation("link-trust", f"site set --trust {'0' * 64}", kinds=_ONE_KIND, needed_in=()),
@@ -413,6 +429,8 @@ INVOCATIONS = [
     Invocation("link-move", "site set {moved} --link-address 127.0.0.2", kinds=_ONE_KIND),
     Invocation("link-reconnect", "site reconnect", kinds=PAIRED),
     Invocation("portal-set", "site set --portal 127.0.0.1 127.0.0.2", kinds=_ONE_KIND),
+    Invocation("web-set", "site set --http 127.0.0.1:{port}", _has_web_ui, Scope.HERE, kinds=_ONE_KIND),
+    Invocation("store-set", "site set --store {directory}", _has_new_store, Scope.HERE, kinds=_ONE_KIND),
     Invocation("witness-set", "witness set {witness}", kinds=ACTIVE_ACTIVE, suspends_failover=True),
     Invocation(
         "witness-remove", "witness remove", kinds=_ONE_KIND, follow_up="witness set {witness}", suspends_failover=True

@@ -16,6 +16,7 @@ from enum import IntEnum, StrEnum
 from pathlib import Path
 from typing import Any
 
+from scripts.harness.configuration import section
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.witness import WitnessProcess
 from target.faults.proxy import LinkProxy
@@ -123,7 +124,7 @@ class Installation:
         """All warnings that the operator has confirmed."""
         self.violations: list[tuple[Property, str]] = []
         self._site = site
-        self._configuration = directory / "berlin.toml"
+        self._array_section = ""
         self._labels = (f"write {number}" for number in itertools.count(1))
         self._started_at = time.monotonic()
 
@@ -158,37 +159,34 @@ class Installation:
         self.cleanup.push_async_callback(self._kill_all)
         await self.sites.witness.start()
         berlin.settings = (await berlin.pairvol("init", "--json", "--witness", self.sites.witness.direct_url)).json()
-        if self.kind is Kind.ENCRYPTED:
-            self._configuration.write_text("[array]\n")
-            berlin.arguments += ["--config", str(self._configuration)]
+        self._array_section = section("[array]", copy_rate=copy_rate or None)
+        for site in (berlin, paris) if copy_rate or self.kind is Kind.ENCRYPTED else ():
+            site.use_file(self._array_section)
         await berlin.start()
-        paris.settings = (await paris.pairvol("join", "--json", berlin.settings["token"])).json()
-        for site in (berlin, paris) if copy_rate else ():
-            _write_configuration(site, "rate", f'[array]\ncopy_rate = "{copy_rate}"')
         if has_link_proxy:
             self.link = LinkProxy()
             self.cleanup.push_async_callback(self.link.close)
             await self.link.listen()
-            self.route_link()
-        if has_link_proxy or copy_rate:
-            await self.must(berlin, "config reload")
+            paris.put_link_behind(self.link)  # berlin opens the link
+        paris.settings = (await paris.pairvol("join", "--json", berlin.settings["token"])).json()
         await paris.start()
         await self.sites.linked()
 
-    def route_link(self) -> None:
-        """Configure berlin, which opens the link, to reach paris through the proxy ``link``."""
-        paris = self.sites.paris.options
-        assert self.link is not None and paris.link_port is not None
-        self.link.target = paris.host, paris.link_port
-        host, port = self.link.address
-        _write_configuration(self.sites.berlin, "proxy", f'[remote_copy]\npeer = "{host}:{port}"')
+    async def replace_machine(self, new: ManagedSite, token: str) -> None:
+        """Join and start the empty machine ``new`` in place of its lost site, with that site's file and proxy."""
+        new.use_file(self._array_section)
+        if self.link is not None and new.site == "paris":
+            new.put_link_behind(self.link)
+        new.settings = (await new.pairvol("join", "--json", token)).json()
+        setattr(self.sites, new.site, new)
+        await new.start()
 
     async def add_volumes(self, *, is_db_paired: bool) -> None:
         """Add both volumes and their hosts, write data, and take a snapshot of the bystander."""
         berlin, file = self.sites.berlin, self.disk / "db.img"
         if self.kind is Kind.ENCRYPTED:
             settings = f'name = "db"\nlun = 0\nsize = "{VOLUME_BYTES}"\nfile = "{file}"\nencrypted = true'
-            self._configuration.write_text(f"[array]\n[[volumes]]\n{settings}\n")
+            berlin.use_file(f"{self._array_section}[[volumes]]\n{settings}\n")
             await self.must(berlin, "config reload")
         else:
             options = self.kind.options if is_db_paired else "--local --quorum" * ("--quorum" in self.kind.options)
@@ -306,7 +304,3 @@ async def run_tool(*command: str | Path) -> None:
     done = await run_to_end([str(word) for word in command], 30.0)
     if done.status:
         raise ProcessFailed(f"{command[0]}: {done.error.strip()}")
-
-
-def _write_configuration(site: ManagedSite, name: str, text: str) -> None:
-    (site.state / "config.d" / f"z-{name}.toml").write_text(f"{text}\n")

@@ -238,15 +238,8 @@ class _Walk:
                 await installation.must_write(volume, range(1))
         await take_over(installation, survivor, lost.site)
         installation.snapshots = [each for each in installation.snapshots if each.site != lost.site]
-        (survivor.state / "config.d" / "z-proxy.toml").unlink(missing_ok=True)  # the join must change the address
-        await installation.must(survivor, "config reload")
         token = (await run_confirmed(installation, survivor, f"site replace {lost.site} --json")).json()["token"]
-        new = await self._install(lost.site)
-        new.settings = (await new.pairvol("join", "--json", token)).json()
-        setattr(installation.sites, lost.site, new)
-        installation.route_link()
-        await installation.must(survivor, "config reload")
-        await new.start()
+        await installation.replace_machine(await self._install(lost.site), token)
         self.counts["replaced sites"] += 1
 
 

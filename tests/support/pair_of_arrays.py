@@ -19,6 +19,7 @@ from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.faults.proxy import CutMode
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
+from tests.support.management import manage
 
 BLOCK = 512
 
@@ -163,3 +164,32 @@ async def pair_of_arrays(directory: Path, *pairs: PairSpec, root: Path = ROOT) -
     """Run two arrays from the source checkout ``root`` for the duration of a ``with`` block."""
     async with PairOfArrays(directory, pairs, root) as arrays:
         yield arrays
+
+
+class PairOfManagedVolumes(PairOfArrays):
+    """Two hand-written arrays whose pairs come from ``volume add``, so that commands can change them.
+
+    After the start, the pairs are in PAIR, with their P-VOLs at site A. A backend can only name a ``file``.
+    """
+
+    def __init__(self, directory: Path, *pairs: PairSpec, witnesses: tuple[str, str] = ("", "")) -> None:
+        super().__init__(directory, (), witnesses=witnesses)
+        self._wanted = pairs
+
+    async def start(self) -> Self:
+        await super().start()
+        await wait_until(lambda: "is up" in self.a.log and "is up" in self.b.log, what="the link")
+        for pair in self._wanted:
+            await self.add(pair)
+        return self
+
+    async def add(self, pair: PairSpec) -> None:
+        """Add a pair at the next LUN, and wait for PAIR."""
+        lun = len(self.pairs)
+        for array in (self.a, self.b):
+            file = array.state / str((pair.backends or {}).get(array.site, {}).get("file", pair.file_name))
+            await manage(array.state, "volume add", name=pair.name, size=pair.size, lun=lun, file=str(file))
+        mode = {"mode": "active/active"} if pair.stretched else {"mode": "active/passive", "fence": pair.fence}
+        await manage(self.a.state, "volume add", name=pair.name, group=pair.group or None, **mode)
+        self.pairs = (*self.pairs, pair)
+        await self.mirroring(lun)

@@ -1,7 +1,6 @@
 """From three empty network namespaces to a stretched volume with TLS and CHAP that a host writes, without an editor."""
 
 import json
-import re
 import sys
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -90,4 +89,4 @@ async def test_seven_commands_suffice_for_a_protected_volume(
         host["chap"]["secret"] = "not the right one"
         await machines["witness"].run(*qemu_io(qemu, host, "paris", "read 0 1M"), status=1)
         await enter("paris", "pairvol", "pair", "wait", "shop", "protected", "-t", "60")
-        assert re.search("^certificate_file = .*link.crt", await enter("paris", "pairvol", "config", "show"), re.M)
+        assert "reconnected to berlin with TLS" in await enter("paris", "pairvol", "site", "reconnect")

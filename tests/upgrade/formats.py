@@ -118,7 +118,7 @@ def _describe(module: ModuleType, name: str, value: Any) -> Iterator[Fact]:
     if isinstance(value, type):
         if issubclass(value, Stored | Message):
             yield from describe_record(value)
-        elif issubclass(value, Table):  # drop-ins are stored configuration
+        elif issubclass(value, Table):  # an operator's file must work with the next version
             yield from (Fact(name, f".{key}: key", is_optional=True) for key in value.__struct_encode_fields__)
         elif issubclass(value, IntEnum | IntFlag) and value.__module__.startswith("storage_model"):
             yield from _describe_enum(value)

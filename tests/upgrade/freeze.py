@@ -23,7 +23,7 @@ from storage_model.process.version import COMMIT, COMMIT_FILE, VERSION
 from target.harness.processes import ROOT
 from target.management.setup import commands, vault_settings, witness_service
 from target.management.setup.witness_access import resolve_token
-from target.replication.link import tls
+from target.network import certificates
 from tests.matrix.hosts import GOOD, VOLUME_BYTES
 from tests.upgrade.formats import NUMBERS, describe_formats
 from tests.upgrade.frozen import (
@@ -76,11 +76,10 @@ def _generating_test_keys() -> Iterator[None]:
     keys, names = itertools.count(1), itertools.count(1)
     with (
         patch.object(ec, "generate_private_key", lambda curve: ec.derive_private_key(next(keys), curve)),
-        patch.object(tls, "secrets", SimpleNamespace(token_hex=lambda _: f"TEST ONLY {next(names)}")),
-        patch.object(tls, "LIFETIME", datetime.timedelta(days=900 * 365)),
+        patch.object(certificates, "secrets", SimpleNamespace(token_hex=lambda _: f"TEST ONLY {next(names)}")),
+        patch.object(certificates, "LIFETIME", datetime.timedelta(days=900 * 365)),
         patch.object(witness_service, "secrets", SimpleNamespace(token_bytes=lambda size: b"test-only".ljust(size))),
         patch.object(vault_settings, "secrets", SimpleNamespace(token_bytes=lambda size: b"test-only".ljust(size))),
-        patch.object(commands, "generate_secret", lambda: "test-only-admin-secret"),
     ):
         yield
 

@@ -11,6 +11,7 @@ import pytest
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
 from storage_model.errors import UserError
 from storage_model.health.report import Finding, Health, Kind, Level
+from storage_model.process.locations import SITE_RECORD_FILE
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS
 from target.harness.processes import Completed, run_to_end
@@ -23,6 +24,7 @@ NOW = max(VERSIONS)
 _OTHER_VERSION = """
 import sys, storage_model.process.version as version, storage_model.protocol.hello_frames as frames
 version.VERSION, frames.VERSIONS = "9.9", {}
+from storage_model.process.locations import SITE_RECORD_FILE
 from target.__main__ import main
 sys.exit(main())
 """
@@ -109,7 +111,7 @@ async def collect_refusals(directory: Path, format_number: int) -> list[str]:
     await site.stop()
     with closing(sqlite3.connect(site.state / "metadata.sqlite")) as database:
         database.execute(f"PRAGMA user_version = {format_number}")
-    (site.state / "config.d/other.toml").write_text("[array]\nkey_of_another_version = 1")
+    (site.state / "secrets" / SITE_RECORD_FILE).write_text('{"setup": "of another version"}')
 
     def read_files() -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in site.state.rglob("*") if path.is_file()}

@@ -12,6 +12,7 @@ from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
+from target.configuration.volumes import Pending
 from target.faults.proxy import LinkProxy
 from target.harness.waiting import wait_until
 from tests.matrix.installation import run_tool
@@ -25,6 +26,7 @@ from tests.support.backups import (
     scribble,
     using,
 )
+from tests.support.site_records import store_pending
 
 pytestmark = pytest.mark.slow
 
@@ -68,8 +70,7 @@ async def test_interrupted_restore_leaves_all_volumes_or_none(installation: Inst
 
     await berlin.manage("backup restore", name="shop", new_name="copy")
     await berlin.kill()
-    drop_in = next(berlin.state.glob("config.d/*copy-log*"))  # as if only copy-db had been shown
-    drop_in.write_text(drop_in.read_text() + 'pending = "restored"\n')
+    store_pending(berlin.state, "copy-log", Pending.RESTORED)  # as if only copy-db had been shown
     await berlin.start()
     await wait_for_copies(berlin, "", "")
     assert await read_all(berlin, "copy-db", "copy-log") == data

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
+from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.witness import WitnessProcess
-from target.harness.processes import free_port
+from target.harness.processes import free_port, running
 from target.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
@@ -121,11 +122,10 @@ async def test_host_gets_the_health_of_only_its_own_volumes(tmp_path: Path) -> N
 
 
 async def test_array_without_volumes_is_healthy(tmp_path: Path) -> None:
-    port, drop_ins = free_port(), tmp_path / "state" / "config.d"
-    drop_ins.mkdir(parents=True)
-    (drop_ins / "site.toml").write_text(f'[array]\nsite = "berlin"\nportals = ["127.0.0.1:{port}"]\n')
-    async with running_array(tmp_path, "--state-dir", str(drop_ins.parent)):
-        assert (await cli(port, "health"))[1].splitlines()[0] == "HEALTHY: no volumes at berlin"
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    async with running(site):
+        assert (await site.cli("health")).output.splitlines()[0] == "HEALTHY: no volumes at berlin"
 
 
 async def test_unreachable_array_is_exit_status_3_with_one_line() -> None:

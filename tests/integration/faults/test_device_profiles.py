@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.harness.configuration import section
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Segment, encode_copy_request
@@ -300,18 +301,15 @@ def test_paired_volume_rejects_the_setting(setting: str) -> None:
 
 
 @pytest.mark.slow
-async def test_emulating_volume_is_managed_but_cannot_be_paired_later(tmp_path: Path) -> None:
-    async with ManagedSites(tmp_path, has_witness=False) as sites:
-        emulating("capacity = '0000ffff 00001000'")
-        for name, profile in (("v", "tgt"), ("v", "tgt"), ("w", f"{tmp_path}/disk.toml")):
-            added = await sites.berlin.cli("volume", "add", name, "1M", f"--emulate={profile}", "--max-transfer=64K")
-            assert added.status == 0, added.error
-            assert ("login keys are not in effect" in added.output) == (profile == "tgt")
-        refused = await sites.berlin.cli("volume", "add", "x", "1M", f"--emulate={tmp_path}/disk.toml", "--block=512")
-        assert refused.error.startswith("pairvol: volume x: block is 512, but device profile")
+async def test_emulating_volume_at_a_site_is_hand_written_and_cannot_be_paired(tmp_path: Path) -> None:
+    emulating("capacity = '0000ffff 00001000'")
+    sites = ManagedSites(tmp_path, has_witness=False)
+    volume = section("[[volumes]]", name="v", size="1M", emulate=tmp_path / "disk.toml", max_transfer="64K")
+    sites.berlin.use_file(f"[array]\n{volume}")
+    async with sites:
         assert "block = 4096" in (await sites.berlin.cli("config", "show")).output
         assert re.search(r"\nv .*local", (await sites.berlin.cli("status")).output)
-        with pytest.raises(UserError, match="cannot be replicated: it has a device profile"):
+        with pytest.raises(UserError, match=r"is defined in .*berlin\.toml"):
             await sites.berlin.manage("volume set", name="v", mode="active/passive")
 
 
@@ -345,25 +343,6 @@ def test_shared_wwid_is_named_in_a_warning(iscsi_array_factory: ArrayFactory, ca
     assert "same WWID" not in caplog.text
     iscsi_array_factory([emulating(f"vpd = '0000 0002 00{page[1]:02x} {page.hex()}'")] * 11)  # one digit has 10 values
     assert "same WWID" in caplog.text
-
-
-@pytest.mark.slow
-async def test_added_volume_does_not_depend_on_the_files_of_its_profile(tmp_path: Path) -> None:
-    async with ManagedSites(tmp_path, has_witness=False) as sites:
-        site, add = sites.berlin, ("volume", "add", "v", "1M", f"--emulate={tmp_path}/disk.toml")
-        emulating("vpd_file = 'vpd.hex'")
-        for page, status in ("00 c0 0001 01", 0), ("00 c0 0001 01", 0), ("00 c0 0001 02", 2):
-            Path("vpd.hex").write_text(page)
-            assert (await site.cli(*add)).status == status
-        Path("disk.toml").unlink()
-        Path("vpd.hex").unlink()
-        assert (await site.cli("config", "reload")).status == 0
-        Path("array.toml").write_text("array = {}")
-        for options in [], ["--config=array.toml"]:  # which has another base for relative paths
-            (volume,) = load_configuration([f"--state-dir={site.state}", *options])[0].volumes
-            assert volume.device_profile and volume.device_profile.vpd == {0xC0: b"\x01"}
-        assert (await site.cli("volume", "remove", "v", "--force")).status == 0
-        assert not list(site.state.glob("config.d/volume-v.*"))
 
 
 def test_login_keys_that_are_shared_or_not_in_effect_get_a_warning(iscsi_array_factory: ArrayFactory, caplog) -> None:

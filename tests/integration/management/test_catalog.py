@@ -19,9 +19,11 @@ from storage_model.management.catalog import Removal
 from storage_model.management.catalog_version import CatalogVersion
 from storage_model.pair.states import PairRole
 from storage_model.protocol.management import JsonObject
+from target.configuration.volumes import Pending
 from target.harness.processes import ChildProcess
 from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import write_cdb
+from tests.support.site_records import store_pending
 
 pytestmark = pytest.mark.slow
 
@@ -184,8 +186,7 @@ async def test_failover_cancels_a_volume_set_that_would_keep_the_stale_replica(
     hidden = (str(int(source) + 1),) if is_regrouped else ()
     removal = Removal((source, *hidden), hidden_at="".join(hidden), source=source)
     file.write_text(version.commit(version.catalog.with_volume("db", replace(entry, removal=removal)), "0").encode())
-    drop_in, pending = paris.state / "config.d/volume-db.toml", "replace" if is_regrouped else "remove"
-    drop_in.write_text(drop_in.read_text().replace("[[volumes]]\n", f'[[volumes]]\npending = "{pending}"\n'))
+    store_pending(paris.state, "db", Pending.REPLACE if is_regrouped else Pending.REMOVE)
     await paris.start()
 
     async def is_served() -> bool:
@@ -201,17 +202,15 @@ async def test_failure_at_the_peer_takes_the_volume_back_and_health_reports_a_pe
     sites: ManagedSites,
 ) -> None:
     berlin, paris = sites.berlin, sites.paris
-    obstacles = [paris.state / f"config.d/.{name}.toml.new" for name in ("volume-logs", "hosts")]
-    for path in obstacles:
-        path.mkdir()
+    obstacle = paris.state / "secrets/.site.json.new"
+    obstacle.mkdir()
     with pytest.raises(UserError, match="volume logs at paris: cannot write"):
         await berlin.manage("volume add", name="logs", size="1MiB", **SHOP)
     assert not [file for site in (berlin, paris) for file in site.state.glob("logs*")]
     with pytest.raises(UserError, match="hosts at paris: cannot write"):
         await berlin.manage("host add", name=HOST, volumes=["db"])
     assert "a change is pending at paris" in (await paris.manage("health"))["headline"]
-    for path in obstacles:
-        path.rmdir()
+    obstacle.rmdir()
     await until_equal(sites)
     assert await list_hosts(paris) == {HOST: ["db"]} and await describe(paris) == {"db": ()}
 

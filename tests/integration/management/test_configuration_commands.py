@@ -1,4 +1,4 @@
-"""``pairvol config reload`` and ``pairvol config show``, drop-ins, and access to the management commands."""
+"""``pairvol config reload`` and ``config show``, the settings of a site, and access to the management commands."""
 
 import asyncio
 import socket

@@ -6,27 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.logical_units import report_luns
-from initiator_shim.initiator.session_errors import LoginRefused, SessionError
-from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
-from storage_model.options.secret import Secret
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.harness.waiting import wait_until
 from tests.support.grants import can_read, list_grants
 
 pytestmark = pytest.mark.slow
 
 HOST = "iqn.2026-11.org.example:node1"
-
-
-async def log_in_as_admin(site: ManagedSite, secret: bytes) -> IscsiSession:
-    chap = ChapCredentials("admin", Secret(secret))
-    return await IscsiSession.connect(
-        *site.address, site.iqn, ADMIN_INITIATOR_NAME, b"\x80admin", TIMEOUT_SECONDS, chap=chap
-    )
 
 
 async def list_advice(site: ManagedSite, prefix: str = "") -> list[str]:
@@ -53,13 +40,12 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
     async with ManagedSites(tmp_path) as sites:
         berlin, paris = sites.berlin, sites.paris
         await berlin.manage("volume add", name="db", size="1MiB", mode="active/active")
-        await berlin.manage("host add", name=HOST, volumes=["db"])
+        secret = (await berlin.manage("host add", name=HOST, volumes=["db"]))["chap"]["secret"]
         await paris.cli("snapshot", "create", "db", "night")
         await paris.manage("snapshot export", name="db", snapshot="night", host=HOST, force=True)
         listed = (await berlin.manage("site list --credentials"))["grants"]
         both = ["berlin", "paris"]
         kinds = [
-            ("admin", both),
             ("link", both),
             ("link", both),
             ("witness", both),
@@ -67,14 +53,11 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
             ("export", ["paris"]),
         ]
         assert [(grant["kind"], grant["sites"]) for grant in listed] == kinds
-        admin, link, _, witness, host, export = listed
-        secret = (berlin.state / "secrets/admin.chap").read_bytes()
-        assert link["expires_at"] and secret.decode() not in (await berlin.cli("site", "list", "--credentials")).output
-        session = await log_in_as_admin(paris, secret)
+        link, _, witness, host, export = listed
+        assert link["expires_at"] and secret not in (await berlin.cli("site", "list", "--credentials")).output
         with pytest.raises(UserError, match="db would no longer fail over automatically"):
             await berlin.manage("witness remove")
         for command in (
-            admin["rotate"],
             link["rotate"],
             export["revoke"],
             host["revoke"],
@@ -83,14 +66,8 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
             completed = await berlin.cli(*command.split()[1:])
             assert completed.status == 0, completed
         remaining = (await paris.manage("site list --credentials"))["grants"]
-        assert [grant["kind"] for grant in remaining] == ["admin", "link", "link"]
-        assert remaining[1]["detail"] != link["detail"]
-        with pytest.raises(SessionError):
-            await report_luns(session, TIMEOUT_SECONDS)
-        for site in (berlin, paris):
-            with pytest.raises(LoginRefused):
-                await log_in_as_admin(site, secret)
-            (await log_in_as_admin(site, (berlin.state / "secrets/admin.chap").read_bytes())).close()
+        assert [grant["kind"] for grant in remaining] == ["link", "link"]
+        assert remaining[0]["detail"] != link["detail"]
         await sites.witness.stop()
         await paris.kill()
         await wait_until(partial(can_read, berlin), within=TIMEOUT_SECONDS, what="service without the witness")
@@ -109,8 +86,6 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         await sites.linked()
         revoked = {grant["detail"] for grant in await list_grants(current, "link")}
         await current.manage("site rekey link")
-        await current.manage("site rekey", name="admin")
-        old_secret = (backup / "secrets/admin.chap").read_bytes()
         await restored.kill()
         shutil.rmtree(restored.state)
         backup.rename(restored.state)
@@ -129,5 +104,3 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         resync, *_ = await wait_until(partial(list_advice, current, "pair resync"), within=TIMEOUT_SECONDS)
         assert (await current.cli(*resync.split()[1:], "--wait")).status == 0
         assert await can_read(restored) and "ROLLED_BACK -> UP_TO_DATE" not in restored.log
-        with pytest.raises(LoginRefused):
-            await log_in_as_admin(restored, old_secret)

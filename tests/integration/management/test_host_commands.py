@@ -102,8 +102,8 @@ async def test_life_cycle_of_a_host(sites: Sites) -> None:
             await manage(b.state, "host remove", name=unknown)
     for array, session in zip((a, b), sessions, strict=True):
         session.close()
-        assert [file.name for file in (array.state / "secrets").iterdir()] == ["catalog.json"]
-        assert host["chap"]["secret"] not in (array.state / "secrets/catalog.json").read_text()
+        stored = [file.read_text() for file in (array.state / "secrets").iterdir()]
+        assert stored and not [text for text in stored if host["chap"]["secret"] in text]
         with pytest.raises(LoginRefused, match="authorization failure"):  # the last rule is gone, but it stays closed
             await array.connect(OTHER)
 

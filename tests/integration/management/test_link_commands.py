@@ -4,55 +4,52 @@ import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from initiator_shim.initiator.session_errors import SessionError
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.configuration import PairSpec
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from scripts.harness.sites import SERIALS
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairState
 from storage_model.protocol.management import JsonObject
+from target.configuration.site_record import Setup
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
-from target.replication.link.tls import generate_certificate
+from target.state.site_files import SiteFiles
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
+from tests.support.pair_of_arrays import BLOCK, PairOfArrays, pair_of_arrays, write_cdb
 
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
 
 
-def private_file(path: Path, text: str) -> Path:
-    path.touch(mode=0o600)
-    path.write_text(text)
-    return path
-
-
 @asynccontextmanager
-async def running(directory: Path, security: str, witness: str = "") -> AsyncIterator[PairOfArrays]:
-    """Run two arrays with self-signed (``tls``), ``ca`` or no certificates. With a witness, their pair is stretched."""
-    arrays = PairOfArrays(directory, (PairSpec("db", stretched=bool(witness)),), witnesses=(witness, witness))
-    authority = Authority(directory)
-    for array, other in ((arrays.a, "b"), (arrays.b, "a")):
-        lines = ""
-        if security == "tls":
-            made = generate_certificate(SERIALS[array.site])
-            lines += f'certificate_file = "{private_file(directory / f"{array.site}.crt", made.certificate)}"\n'
-            lines += f'private_key_file = "{private_file(directory / f"{array.site}.key", made.private_key)}"\n'
-            lines += f'ca_file = "{other}.crt"\n'
-        elif security == "ca":
-            lines += authority.issue(array.site, SERIALS[array.site]).toml()
-        array.config.write_text(array.config.read_text().replace("[remote_copy]\n", "[remote_copy]\n" + lines))
-    async with arrays:
-        await arrays.create()
+async def running(directory: Path, witness: str = "") -> AsyncIterator[ManagedSites]:
+    """Run two sites with the replicated volume db, which is active/active if there is a witness."""
+    async with ManagedSites(directory, has_witness=False) as sites:
         if witness:
-            await until_protected(0, arrays.a, arrays.b)
-        yield arrays
-        assert "Traceback" not in arrays.a.log + arrays.b.log and "internal error" not in arrays.a.log + arrays.b.log
+            await set_witness(sites.berlin, witness)
+        mode = "active/active" if witness else "active/passive"
+        await sites.berlin.manage("volume add", name="db", size="4MiB", mode=mode)
+        yield sites
+        log = sites.berlin.log + sites.paris.log
+        assert "Traceback" not in log and "internal error" not in log
+
+
+async def until_in_sync(sites: ManagedSites, protection: Protection = Protection.NONE) -> None:
+    async def is_in_sync() -> bool:
+        statuses = [await site.status(0) for site in (sites.berlin, sites.paris)]
+        return all(each.state is PairState.PAIR and each.protection is protection for each in statuses)
+
+    await wait_until(is_in_sync, within=60, what="the pair")
 
 
 @pytest.fixture
@@ -64,75 +61,95 @@ async def witnesses(tmp_path: Path) -> AsyncIterator[tuple[WitnessProcess, Witne
 
 
 @asynccontextmanager
-async def hosts_write(arrays: PairOfArrays) -> AsyncIterator[None]:
+async def hosts_write(sites: ManagedSites) -> AsyncIterator[None]:
     """Write at both arrays for the duration of the block. No write may fail, and the pair must not change its state."""
-    stop, clock, pauses = asyncio.Event(), asyncio.get_running_loop().time, [0.0]
-    logged = len(arrays.a.log), len(arrays.b.log)
+    both = sites.berlin, sites.paris
+    stop = asyncio.Event()
+    clock = asyncio.get_running_loop().time
+    pauses = [0.0]
+    logged = [len(site.log) for site in both]
 
-    async def write(array: ArrayUnderTest, lba: int) -> bool:
-        started = clock()
-        outcome = await array.write(0, lba, os.urandom(BLOCK))
-        assert outcome.status == 0, outcome.sense.hex()
-        pauses.append(clock() - started)
-        return stop.is_set()
+    async def keep_writing(site: ManagedSite, lba: int) -> None:
+        async def write() -> bool:
+            started = clock()
+            outcome = await execute_with_ua_retry(session, 0, write_cdb(lba, 1), os.urandom(BLOCK), 0, TIMEOUT_SECONDS)
+            assert outcome.status == 0, outcome.sense.hex()
+            pauses.append(clock() - started)
+            return stop.is_set()
 
-    writers = (partial(write, array, lba) for lba, array in enumerate((arrays.a, arrays.b)))
-    tasks = [asyncio.create_task(wait_until(writer, within=600, interval=0.005)) for writer in writers]
+        with closing(await site.admin_session()) as session:
+            await wait_until(write, within=600, interval=0.005)
+
+    tasks = [asyncio.create_task(keep_writing(site, lba)) for lba, site in enumerate(both)]
     try:
         yield
     finally:
         stop.set()
         await asyncio.gather(*tasks)
     print(f"{len(pauses)} writes, the longest took {max(pauses) * 1000:.0f} ms")
-    log = arrays.a.log[logged[0] :] + arrays.b.log[logged[1] :]
+    log = "".join(site.log[start:] for site, start in zip(both, logged, strict=True))
     assert not [
         text for text in ("is down", "tiebreak started", "-> suspended", "could not reconnect") if text in log
     ], log
-    assert arrays.equal()
+    assert (sites.berlin.state / "db.img").read_bytes() == (sites.paris.state / "db.img").read_bytes()
 
 
-async def link_settings(array: ArrayUnderTest) -> JsonObject:
-    settings: JsonObject = (await manage(array.state, "config show"))["remote_copy"]
+async def link_settings(site: ManagedSite) -> JsonObject:
+    settings: JsonObject = (await site.manage("config show"))["remote_copy"]
     return settings
 
 
-async def set_witness(array: ArrayUnderTest, *urls: str, **settings: str) -> JsonObject:
-    return await manage(array.state, "witness set", endpoints=urls, **settings)
+def load_setup(site: ManagedSite) -> Setup:
+    setup = SiteFiles(site.state).load_record().setup
+    assert setup is not None
+    return setup
+
+
+async def set_witness(site: ManagedSite, *urls: str, **settings: str) -> JsonObject:
+    return await site.manage("witness set", endpoints=urls, **settings)
 
 
 @pytest.mark.slow
 async def test_commands_do_not_disturb_hosts(tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]) -> None:
     old, new = witnesses
-    async with running(tmp_path, "tls", old.direct_url) as arrays:
-        a, b, address = arrays.a, arrays.b, f"127.0.0.2:{free_port()}"
-        async with hosts_write(arrays):
-            assert (await local_cli(b.state, "site", "rekey")).status == 0
-            assert (await local_cli(a.state, "site", "set", SERIALS["b"], "--link-address", address)).status == 0
-            await manage(a.state, "site set --link-address", name=SERIALS["a"], address="127.0.0.3")
-            changed = await local_cli(a.state, "witness", "set", new.direct_url)
+    async with running(tmp_path, old.direct_url) as sites:
+        berlin = sites.berlin
+        paris = sites.paris
+        address = f"127.0.0.2:{free_port()}"
+        await until_in_sync(sites, Protection.PROTECTED)
+        async with hosts_write(sites):
+            assert (await paris.cli("site", "rekey")).status == 0
+            assert (await berlin.cli("site", "set", "paris", "--link-address", address)).status == 0
+            await berlin.manage("site set --link-address", name="berlin", address="127.0.0.3")
+            changed = await berlin.cli("witness", "set", new.direct_url)
             assert changed.output.endswith(f"is {new.direct_url}\nprotected: db\n"), changed
             await new.kill()
-            assert (await set_witness(b, old.direct_url))["protected"] == ["db"]
-        assert (await link_settings(a))["peer"] == (await link_settings(b))["listen"] == address
-        assert await manage(b.state, "site reconnect") == {"peer": "array 30095", "encrypted": True, "pending": []}
-        await until_protected(0, arrays.a, arrays.b)
-        await a.kill()
-        await wait_until(lambda: "won the tiebreak at the witness" in b.log, within=60, what="the takeover")
+            assert (await set_witness(paris, old.direct_url))["protected"] == ["db"]
+        assert (await link_settings(berlin))["peer"] == (await link_settings(paris))["listen"] == address
+        reconnected = await paris.manage("site reconnect")
+        assert (reconnected["peer"], reconnected["encrypted"], reconnected["pending"]) == ("berlin", True, [])
+        await until_in_sync(sites, Protection.PROTECTED)
+        await berlin.kill()
+        await wait_until(lambda: "won the tiebreak at the witness" in paris.log, within=60, what="the takeover")
 
 
 async def test_rekey_revokes_the_old_credentials(tmp_path: Path) -> None:
-    async with running(tmp_path, "tls") as arrays:
-        a, b = arrays.a, arrays.b
-        for array in (a, b):
-            await manage(array.state, "site rekey link")
-        assert [len(list(array.state.glob("secrets/*"))) for array in (a, b)] == [3, 3]
-        await manage(a.state, "site reconnect")
-        # The old certificate, but trust in the peer's new one.
-        lines = f'[remote_copy]\nca_file = "{(await link_settings(a))["ca_file"]}"\n'
-        (a.state / "config.d" / "link.toml").write_text(lines)
-        await manage(a.state, "config reload")
-        with pytest.raises(UserError, match="test connection failed, so the link was left as it is"):
-            await manage(b.state, "site reconnect")
+    async with running(tmp_path) as sites:
+        berlin = sites.berlin
+        paris = sites.paris
+        old = load_setup(berlin).key_pair
+        for site in (berlin, paris):
+            await site.manage("site rekey link")
+        assert not [file for file in berlin.state.glob("secrets/*") if old.private_key.split()[3] in file.read_text()]
+        assert load_setup(berlin).next_key_pair is load_setup(paris).next_key_pair is None
+        await berlin.manage("site reconnect")
+        await berlin.stop()
+        files = SiteFiles(berlin.state)  # the old certificate, but trust in the peer's new one
+        files.save_record(files.load_record().with_setup(lambda setup: replace(setup, key_pair=old)))
+        await berlin.start()
+        await wait_until(lambda: "berlin's certificate was rejected" in paris.log, within=60, what="the rejection")
+        with pytest.raises(UserError, match="not connected"):
+            await paris.manage("site reconnect")
 
 
 @pytest.mark.slow
@@ -140,41 +157,70 @@ async def test_refused_commands_change_nothing(
     tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]
 ) -> None:
     one, other = (witness.direct_url for witness in witnesses)
-    async with running(tmp_path, "ca") as arrays:
-        a, b = arrays.a, arrays.b
-        before = [await manage(array.state, "config show") for array in (a, b)]
-        move = partial(manage, a.state, "site set --link-address", name=SERIALS["b"])
+    async with running(tmp_path) as sites:
+        berlin = sites.berlin
+
+        async def describe() -> list[object]:
+            return [(await site.manage("config show"), load_setup(site)) for site in (berlin, sites.paris)]
+
+        before = await describe()
+        move = partial(berlin.manage, "site set --link-address", name="paris")
         with socket.create_server(("127.0.0.1", 0)) as taken:
+            used = f"127.0.0.1:{taken.getsockname()[1]}"
             refusals: dict[str, Callable[[], Awaitable[object]]] = {
-                "is in use; choose another port": partial(
-                    move, name=SERIALS["a"], address=f"127.0.0.1:{taken.getsockname()[1]}"
-                ),
-                "from your own CA.*pairvol config reload": partial(manage, b.state, "site rekey link"),
-                "the sites are 30095 and 30096": partial(move, name="rome", address="127.0.0.1"),
+                "is in use; choose another port": partial(move, name="berlin", address=used),
+                "the sites are berlin and paris": partial(move, name="rome", address="127.0.0.1"),
                 "not an address of the machine": partial(move, address="198.51.100.77"),
                 "four numbers from 0 to 255": partial(move, address="127.0.4.256"),
-                "is the link address of array 30095": partial(move, address=before[0]["remote_copy"]["listen"]),
+                "is the link address of berlin": partial(move, address=berlin.settings["link"]),
                 "cannot connect to 0.0.0.0": partial(move, address="0.0.0.0"),
-                "in use; choose another address or port; the address was not changed": partial(
-                    move, address=f"127.0.0.1:{taken.getsockname()[1]}"
-                ),
-                "not the URL of an etcd member": partial(set_witness, a, "witness"),
-                "cannot be used.*nothing was changed": partial(set_witness, a, "http://127.0.0.1:1"),
-                "cluster": partial(set_witness, a, one, other),
+                "in use; choose another address or port; the address was not changed": partial(move, address=used),
+                "not the URL of an etcd member": partial(set_witness, berlin, "witness"),
+                "cannot be used.*nothing was changed": partial(set_witness, berlin, "http://127.0.0.1:1"),
+                "cluster": partial(set_witness, berlin, one, other),
             }
             for message, command in refusals.items():
                 with pytest.raises(UserError, match=message):
                     await command()
-        assert [await manage(array.state, "config show") for array in (a, b)] == before
-        assert not [*a.state.glob("secrets/*"), *b.state.glob("secrets/*")]
-        assert "link certificate of array 30096 expires" in (await local_cli(a.state, "health")).output
-        (a.state / "config.d" / "local.toml").write_text(
-            f'[remote_copy]\npeer = "{before[0]["remote_copy"]["peer"]}"\n'
-        )
-        await manage(a.state, "config reload")
-        with pytest.raises(UserError, match=r"local\.toml overrides remote_copy\.peer"):
-            await move(address=f"127.0.0.2:{free_port()}")
-        assert not (await manage(a.state, "site reconnect"))["pending"]
+        assert await describe() == before
+        assert not (await berlin.manage("site reconnect"))["pending"]
+
+
+@pytest.mark.slow
+async def test_hand_written_link_and_witness_are_not_changed(
+    tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]
+) -> None:
+    arrays = PairOfArrays(tmp_path, (PairSpec("db"),), witnesses=("", witnesses[0].direct_url))
+    authority = Authority(tmp_path)
+    both = arrays.a, arrays.b
+    for array in both:
+        keys = authority.issue(array.site, SERIALS[array.site]).toml()
+        array.config.write_text(array.config.read_text().replace("[remote_copy]\n", f"[remote_copy]\n{keys}"))
+    async with arrays:
+        before = [await manage(array.state, "config show") for array in both]
+        link = r"\[remote_copy\] is in .*site-[ab]\.toml; "
+        witness = r"\[witness\] is in .*site-b\.toml; change or remove it there"
+        for command, arguments, message in (
+            ("site rekey link", {}, f"{link}at each site, replace the files"),
+            ("site set --trust", {"fingerprint": "0" * 64}, f"{link}at each site, replace the files"),
+            ("site set --link-address", {"name": None, "address": "127.0.0.2"}, f"{link}edit it there at both sites"),
+            ("site remove", {"name": SERIALS["b"]}, f"{link}remove the pairs there"),
+            ("witness set", {"endpoints": [witnesses[1].direct_url]}, witness),
+            ("witness remove", {}, witness),
+        ):
+            with pytest.raises(UserError, match=message):
+                await manage(arrays.a.state, command, force=True, **arguments)
+        assert [await manage(array.state, "config show") for array in both] == before
+        assert not [file for array in both for file in array.state.glob("secrets/*")]
+        assert "link certificate of array 30096 expires" in (await local_cli(arrays.a.state, "health")).output
+        assert (await manage(arrays.a.state, "site reconnect"))["encrypted"]
+
+
+@pytest.mark.slow
+async def test_witness_password_is_not_sent_over_an_unencrypted_link(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("db")) as arrays:
+        with pytest.raises(UserError, match="the replication link is not encrypted"):
+            await manage(arrays.a.state, "witness set", endpoints=["http://127.0.0.1:1"], user="me", password="secret")
 
 
 @pytest.mark.slow
@@ -187,33 +233,33 @@ async def test_reconnect_is_refused_if_the_fence_level_would_fail_writes(tmp_pat
 
 @pytest.mark.slow
 async def test_move_works_site_by_site_while_the_link_is_down(tmp_path: Path) -> None:
-    async with running(tmp_path, "") as arrays:
-        a, b, address = arrays.a, arrays.b, f"127.0.0.2:{free_port()}"
-        with pytest.raises(UserError, match="the replication link is not encrypted"):
-            await set_witness(a, "http://127.0.0.1:1", user="pairvol", password="secret")
-        await arrays.cut()
+    async with running(tmp_path) as sites:
+        address = f"127.0.0.2:{free_port()}"
+        await sites.berlin.stop()
         with pytest.raises(UserError, match="not connected, so nothing was changed"):
-            await manage(a.state, "site rekey link")
-        assert (await manage(b.state, "site set --link-address", name=SERIALS["b"], address=address))["pending_at"]
-        await manage(a.state, "site set --link-address", name=SERIALS["b"], address=address)
-        await arrays.linked()
+            await sites.paris.manage("site rekey link")
+        assert (await sites.paris.manage("site set --link-address", name="paris", address=address))["pending_at"]
+        await sites.berlin.start()
+        await sites.berlin.manage("site set --link-address", name="paris", address=address)
+        await sites.linked()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("command", "reloads"), [("site rekey link", 6), ("site set --link-address", 3), ("witness set", 2)]
+    ("command", "reloads"), [("site rekey link", 8), ("site set --link-address", 3), ("witness set", 2)]
 )
 async def test_repeating_a_command_after_a_crash_completes_it(
     command: str, reloads: int, tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]
 ) -> None:
     """Kill an array halfway or, with PAIRVOL_ALL_CRASH_POINTS=1, after each reload. Only the last attempt completes."""
     is_witness = command == "witness set"
-    async with running(tmp_path, "tls", witnesses[0].direct_url if is_witness else "") as arrays:
-        both = arrays.a, arrays.b
+    protection = Protection.PROTECTED if is_witness else Protection.NONE
+    async with running(tmp_path, witnesses[0].direct_url if is_witness else "") as sites:
+        both = sites.berlin, sites.paris
         points = [(site, victim, step) for site in both for victim in both for step in range(1, reloads + 1)]
 
         def count_reloads() -> int:
-            return sum(array.log.count("configuration reloaded") for array in both)
+            return sum(each.log.count("configuration reloaded") for each in both)
 
         def is_due(target: int, attempt: asyncio.Task[JsonObject]) -> bool:
             return count_reloads() >= target or attempt.done()
@@ -221,22 +267,22 @@ async def test_repeating_a_command_after_a_crash_completes_it(
         for number, (site, victim, step) in enumerate(points if ALL_CRASH_POINTS else [(*both, reloads // 2)]):
             by_command: dict[str, JsonObject] = {
                 "site rekey link": {},
-                "site set --link-address": {"name": SERIALS["b"], "address": f"127.0.0.1:{free_port()}"},
+                "site set --link-address": {"name": "paris", "address": f"127.0.0.1:{free_port()}"},
                 "witness set": {"endpoints": [witnesses[(number + 1) % 2].direct_url]},
             }
             arguments = by_command[command]
-            target, attempt = count_reloads() + step, asyncio.create_task(manage(site.state, command, **arguments))
+            target = count_reloads() + step
+            attempt = asyncio.create_task(site.manage(command, **arguments))
             await wait_until(partial(is_due, target, attempt), within=60, interval=0.001, what="the crash point")
             await victim.kill()
             attempt.cancel()
-            with suppress(asyncio.CancelledError, UserError, SessionError):
+            with suppress(asyncio.CancelledError, UserError):
                 await attempt
             await victim.start()
-            await arrays.linked()
-        await manage(victim.state, command, **arguments)
-        await arrays.mirroring()
-        assert not (await manage(site.state, "site reconnect"))["pending"]
-        if is_witness:
-            await until_protected(0, arrays.a, arrays.b)
-        for array in both:
-            assert "second_peer" not in await link_settings(array)
+            await sites.linked()
+        await victim.manage(command, **arguments)
+        await until_in_sync(sites, protection)
+        assert not (await site.manage("site reconnect"))["pending"]
+        await until_in_sync(sites, protection)
+        for each in both:
+            assert "second_peer" not in await link_settings(each)

@@ -327,7 +327,7 @@ async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites)
         ("pair takeover data --force --incomplete", "--incomplete applies only to a takeover without berlin"),
         (f"{horctakeover} --incomplete", "--incomplete applies only"),
         ("pair split cluster --writable", "--writable does not apply to the quorum disk"),
-        ("volume add scratch 1M --quorum --local --memory", "cannot be a quorum disk"),
+        ("volume add scratch --quorum --local --file /dev/null --write-protected", "cannot be a quorum disk"),
         ("pair split log --writable", "whose secondary forwards writes"),
         ("cci pairsplit log -rw", "-rw does not apply"),
         ("pair split db --writable", "db is already split without --writable"),

@@ -23,14 +23,14 @@ async def list_sites(site: ManagedSite) -> list[list[str]]:
 
 def row(site: ManagedSite, state: str) -> list[str]:
     link, portal = (f"127.0.0.1:{port}" for port in (site.options.link_port, site.options.iscsi_port))
-    return [site.site, state, link, portal, site.settings["iqn"]]
+    return [site.site, state, link, portal, "the state directory", site.settings["iqn"]]
 
 
 async def test_list_shows_both_sites_and_what_is_known_of_a_lost_one(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
     assert await list_sites(paris) == [row(paris, "this site"), row(berlin, "connected")]
     await paris.kill()
-    assert await list_sites(berlin) == [row(berlin, "this site"), [*row(paris, "not connected")[:3], "-", "-"]]
+    assert await list_sites(berlin) == [row(berlin, "this site"), [*row(paris, "not connected")[:3], "-", "-", "-"]]
 
 
 async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) -> None:
@@ -39,9 +39,11 @@ async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) 
     set_portal = "site", "set", "paris", "--portal", f"127.0.0.1:{port}"
     assert (await paris.cli(*set_portal, "--dry-run")).status == 0
     for arguments, message in (
-        ("paris", "one of the arguments --link-address --portal --trust is required"),
+        ("paris", "one of the arguments --link-address --portal --trust --http --store is required"),
         ("--portal 127.0.0.2 --link-address 127.0.0.2", "not allowed with"),
-        ("--link-address 127.0.0.2 --tag 2", "--tag requires --portal"),
+        ("paris --http 127.0.0.1:8080", "this is berlin, not paris; run this command on the machine of paris"),
+        ("paris --store /", "this is berlin, not paris; run this command on the machine of paris"),
+        ("--store /missing", "--store /missing: No such file or directory"),
         ("paris --trust 00", "omit paris"),
         ("paris --portal 127.0.0.2", "this is berlin, not paris; run this command on the machine of paris"),
         ("paris --portal 127.0.0.1:99999", "'127.0.0.1:99999': the port must be"),
@@ -55,4 +57,4 @@ async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) 
     socket.create_connection(("127.0.0.1", port)).close()
     assert (await paris.cli("site", "set", "--link-address", link)).status == 0
     assert (await berlin.cli("site", "reconnect")).status == 0
-    assert await list_sites(berlin) == [before[0], ["paris", "connected", link, f"127.0.0.1:{port}", before[1][4]]]
+    assert await list_sites(berlin) == [before[0], ["paris", "connected", link, f"127.0.0.1:{port}", *before[1][4:]]]

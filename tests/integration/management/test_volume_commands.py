@@ -13,16 +13,18 @@ from typing import Any
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
+from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.management import JsonObject
 from target.configuration.volumes import Pending
 from target.harness.waiting import wait_until
+from target.state.site_files import SiteFiles
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables
-from tests.support.site_records import mark_pending
+from tests.support.site_records import mark_pending, store_pending
 
 KILLS = int(os.environ.get("PAIRVOL_VOLUME_KILLS", "2"))
 CONCURRENT_ADDS = int(os.environ.get("PAIRVOL_VOLUME_ADDS", "8"))
@@ -47,6 +49,11 @@ async def remove(array: ArrayUnderTest, name: str, **options: Any) -> JsonObject
 
 async def list_volumes(array: ArrayUnderTest) -> dict[str, JsonObject]:
     return {volume["name"]: volume for volume in (await manage(array.state, "volume list"))["volumes"]}
+
+
+def list_stored(*arrays: ArrayUnderTest) -> list[object]:
+    """Return the site record and the volume files of each array."""
+    return [(SiteFiles(array.state).load_record(), sorted(array.state.glob("**/*.img"))) for array in arrays]
 
 
 async def register(array: ArrayUnderTest, lun: int, old: int, new: int) -> None:
@@ -113,16 +120,12 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     for array, lun in ((a, 5), (b, 6)):
         await add(array, "both", lun=lun)
         assert (await array.write(lun, 0, DATA)).status == 0
-    files = sorted(
-        path.name for array in (a, b) for path in array.state.glob("**/*") if path.suffix in (".img", ".toml")
-    )
+    stored = list_stored(a, b)
     volumes = await list_volumes(a), await list_volumes(b)
     refusals: list[tuple[str, JsonObject, str]] = [
         ("both", SHOP, "has data at both"),
         ("new", {"mode": "active/passive", "group": "shop"}, "group shop consists of active/active volumes"),
         ("new", SHOP | {"lun": 6}, "--lun 6 belongs to volume both"),
-        ("new", SHOP | {"peer_file": str(b.config)}, r"must be a new \*.img file"),
-        ("new", SHOP | {"peer_file": str(tmp_path / "new.img")}, "in a directory that already holds volumes"),
         ("new", SHOP | {"file": str(tmp_path / "missing" / "new.img")}, "missing"),
         ("../new", {}, "is not a name"),
         ("new", {"mode": "active/active", "group": ""}, "--group: '' is not a name"),
@@ -131,9 +134,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
         with pytest.raises(UserError, match=message):
             await add(a, name, **options)
     assert (await list_volumes(a), await list_volumes(b)) == volumes
-    assert files == sorted(
-        path.name for array in (a, b) for path in array.state.glob("**/*") if path.suffix in (".img", ".toml")
-    )
+    assert list_stored(a, b) == stored
 
     await remove(a, "both", force=True)
     assert "both" in await list_volumes(b)
@@ -147,7 +148,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     assert (await local_cli(b.state, "cci", "pairsplit", "-S", "plain")).status == 0
     for array in (a, b):
         await mark_pending(array, "plain", Pending.CREATE)  # the mark does not prove that the volume is empty
-    await arrays.linked()
+    await until_protected(0, a, b)
     with pytest.raises(
         UserError, match=r"has data at both .* run pairvol cci paircreate plain --overwrite at the site"
     ):
@@ -155,6 +156,51 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
     await b.stop()
     with pytest.raises(UserError, match="not connected, so nothing was changed"):
         await add(a, "new", **SHOP)
+
+
+@pytest.mark.slow
+async def test_unfinished_addition_is_hidden_and_reported_until_the_peer_is_back(arrays: PairOfArrays) -> None:
+    a = arrays.a
+    b = arrays.b
+    await add(a, "db", mode="active/passive")
+    assert (await a.write(0, 0, DATA)).status == 0
+    await b.stop()
+    await a.stop()
+    store_pending(a.state, "db", Pending.CREATE)  # as after a crash before the last step
+    await a.start()
+    assert "pairvol volume add has not finished" in (await local_cli(a.state, "health")).output
+    assert (await a.read(0, 0)).status != 0
+    await b.start()
+
+    async def is_served() -> bool:
+        return (await a.read(0, 0)).data_in == DATA
+
+    await wait_until(is_served, within=60, what="the end of the addition")
+    assert "has not finished" not in (await local_cli(a.state, "health")).output
+
+
+@pytest.mark.slow
+async def test_hand_written_pair_is_handed_over_with_its_data_and_its_wwid(tmp_path: Path) -> None:
+    """The procedure of configuration.md."""
+    async with pair_of_arrays(tmp_path, PairSpec("db")) as arrays:
+        a = arrays.a
+        b = arrays.b
+        await arrays.create()
+        assert (await a.write(0, 0, DATA)).status == 0
+        wwid = (await list_volumes(a))["db"]["wwid"]
+        for command, arguments in (("volume set", {"mode": "local"}), ("volume remove", {})):
+            with pytest.raises(UserError, match=r"is defined in .*site-a\.toml"):
+                await manage(a.state, command, name="db", force=True, **arguments)
+        assert (await local_cli(a.state, "cci", "pairsplit", "-S", "db")).status == 0
+        await b.until(0, PairState.SMPL)
+        for array in (a, b):
+            array.config.write_text(array.config.read_text().partition("[[volumes]]")[0])
+            await manage(array.state, "config reload", force=True)
+        added = await manage(
+            a.state, "volume add", name="db", file=str(a.state / "db.vol"), lun=0, mode="active/passive"
+        )
+        assert (added["wwid"], added["state"]) == (wwid, "in sync")
+        assert (b.state / "db.img").read_bytes()[:BLOCK] == DATA
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""``pairvol volume grow`` on two arrays with hand-written volumes. ``-s`` shows the measured times."""
+"""``pairvol volume grow`` on two arrays. ``-s`` shows the measured times."""
 
 import asyncio
 import os
@@ -13,18 +13,23 @@ from typing import Any
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
-from storage_model.pair.states import PairState
 from storage_model.protocol.management import JsonObject
-from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.harness.waiting import wait_until
+from target.state.site_files import SiteFiles
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
+from tests.support.pair_of_arrays import (
+    BLOCK,
+    ArrayUnderTest,
+    PairOfArrays,
+    PairOfManagedVolumes,
+    pair_of_arrays,
+    until_protected,
+)
 from tests.support.pair_reload import write
 
 pytestmark = pytest.mark.slow
@@ -37,13 +42,13 @@ READ_CAPACITY_16 = bytes.fromhex("9e10 0000000000000000 00000020 0000")
 
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
-    """The stretched pair db of 4 MiB at LUN 0, and the pair big at LUN 1, which has not been created."""
-    async with WitnessProcess(tmp_path) as witness:
-        specs = [PairSpec(name, stretched=True) for name in ("db", "big")]
-        async with PairOfArrays(tmp_path, specs, witnesses=witness.urls) as arrays:
-            await arrays.create()
-            await until_protected(0, arrays.a, arrays.b)
-            yield arrays
+    """The stretched pair db of 4 MiB at LUN 0."""
+    async with (
+        WitnessProcess(tmp_path) as witness,
+        PairOfManagedVolumes(tmp_path, PairSpec("db", stretched=True), witnesses=witness.urls) as arrays,
+    ):
+        await until_protected(0, arrays.a, arrays.b)
+        yield arrays
 
 
 async def grow(array: ArrayUnderTest, name: str, size: str | None) -> JsonObject:
@@ -56,6 +61,7 @@ async def capacity(array: ArrayUnderTest, lun: int = 0) -> int:
 
 async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
+    record = SiteFiles(a.state).load_record()
     for name, size, message in (
         ("db", "2M", r"has 4MiB at .*, and cannot shrink to 2MiB"),
         ("db", "5000000", "not a whole number of 512-byte blocks"),
@@ -65,16 +71,14 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
     ):
         with pytest.raises(UserError, match=message):
             await grow(a, name, size)
-    assert not list(a.state.glob("config.d/volume-*")) and len(a.file("db")) == len(b.file("db")) == 4 * MIB
+    assert record == SiteFiles(a.state).load_record() and len(a.file("db")) == len(b.file("db")) == 4 * MIB
 
     grown = await local_cli(b.state, "volume", "grow", "db", "8M")
     assert grown.status == 0 and grown.output.startswith("volume db has grown from 4.0 MiB to 8.0 MiB at "), grown
     assert "multipathd resize map 36" in grown.output and await capacity(a) == await capacity(b) == 8 * MIB
     assert not (await grow(a, "db", "8M"))["is_changed"]
 
-    a.config.write_text(a.config.read_text().replace('"4MiB"', '"16MiB"', 1))
-    await manage(a.state, "config reload")
-    assert len(a.file("db")) == 16 * MIB, "the larger size of the hand-written file applies"
+    os.truncate(a.state / "db.vol", 16 * MIB)
     assert (await grow(b, "db", None))["size_bytes"] == await capacity(a) == 16 * MIB
     assert "tiebreak started" not in a.log + b.log and "-> suspended" not in a.log + b.log
 
@@ -87,10 +91,9 @@ async def test_survivor_grows_alone_and_keeps_serving_until_the_returning_site_h
     attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
     device, image, last = attach_loop(), tmp_path / "disk.img", 12 * MIB // BLOCK - 1
-    backends = {"a": {"size": str(LOOP_BYTES), "file": "db.vol"}, "b": {"file": str(device)}}
-    async with pair_of_arrays(tmp_path, PairSpec("db", backends=backends)) as arrays:
+    pair = PairSpec("db", str(LOOP_BYTES), backends={"b": {"file": device}})
+    async with PairOfManagedVolumes(tmp_path, pair) as arrays:
         a, b = arrays.a, arrays.b
-        await arrays.create()
         await arrays.cut()
         with pytest.raises(UserError, match="does not serve volume db alone, so nothing was changed"):
             await grow(b, "db", "12M")
@@ -121,10 +124,9 @@ async def test_pair_follows_its_enlarged_device_and_discards_old_content_of_the_
     attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
     device, image = attach_loop(), tmp_path / "disk.img"
-    backends = {"a": {"size": str(LOOP_BYTES), "file": "db.vol"}, "b": {"file": str(device)}}
-    async with pair_of_arrays(tmp_path, PairSpec("db", backends=backends)) as arrays:
+    pair = PairSpec("db", str(LOOP_BYTES), backends={"b": {"file": device}})
+    async with PairOfManagedVolumes(tmp_path, pair) as arrays:
         a, b = arrays.a, arrays.b
-        await arrays.create()
         with pytest.raises(UserError, match=rf"{device} at .* has only 8MiB; enlarge it to 12MiB"):
             await grow(a, "db", "12M")
         assert len(a.file("db")) == LOOP_BYTES
@@ -173,27 +175,19 @@ async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(a
         await asyncio.wait_for(asyncio.gather(running, keep_writing(a), keep_writing(b)), 180)
         print(f"{what}: {time.monotonic() - started:.2f} s; longest write to db: {max(waits) * 1000:.0f} ms")
 
-    async def is_created() -> bool:
-        with suppress(PairRefused):  # on a slow disk, saving 20 MiB of dirty bits outlasts the commit timeout
-            await a.control(1, PairOut.CREATE)
-        return (await a.status(1)).state is not PairState.SMPL
-
-    async def create() -> None:
-        await wait_until(is_created, within=60, what="the pair")
-        await until_protected(1, arrays.a, arrays.b)
-
     await measure("grow db to 10 TiB", grow(a, "db", "10T"))
+    await manage(a.state, "volume add", name="big", size="4M", file=str(a.state / "big.vol"))
     await grow(a, "big", "10T")
     await write(a, 1, 0xFFFFFFF0, DATA)
-    await measure("create big with 10 TiB", create())
+    await measure("create big with 10 TiB", manage(a.state, "volume set", name="big", mode="active/active"))
+    await until_protected(1, a, b)
     assert await capacity(b, 0) == await capacity(b, 1) == 10 * TIB and (await b.read(1, 0xFFFFFFF0)).data_in == DATA
-    assert all(file.stat().st_blocks * 512 < MIB for file in b.state.glob("*.vol"))
+    assert all(file.stat().st_blocks * 512 < MIB for file in (b.state / "db.vol", b.state / "big.img"))
 
 
 async def test_pair_in_split_brain_is_not_grown(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("db")) as arrays:
+    async with PairOfManagedVolumes(tmp_path, PairSpec("db")) as arrays:
         a, b = arrays.a, arrays.b
-        await arrays.create()
         await arrays.cut()
         await write(a, 0, 0, DATA)
         await local_cli(b.state, "pair", "takeover", "db", "--force")
@@ -208,3 +202,28 @@ async def test_pair_in_split_brain_is_not_grown(tmp_path: Path) -> None:
         with pytest.raises(UserError, match="needs a repair, so nothing was changed"):
             await grow(a, "db", "8M")
         assert len(a.file("db")) == len(b.file("db")) == 4 * MIB
+
+
+async def test_hand_written_pair_grows_only_by_the_advised_edits(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("db")) as arrays:
+        a = arrays.a
+        b = arrays.b
+        await arrays.create()
+        with pytest.raises(UserError, match=r"site-a\.toml; raise its size there .* pairvol config reload"):
+            await grow(a, "db", "8M")
+
+        async def raise_size(array: ArrayUnderTest) -> None:
+            array.config.write_text(array.config.read_text().replace('"4MiB"', '"8MiB"'))
+            await manage(array.state, "config reload")
+
+        async def has_advice() -> bool:
+            return "raise the size in its configuration file" in str(await manage(a.state, "health"))
+
+        async def has_grown() -> bool:
+            return await capacity(a) == await capacity(b) == 8 * MIB
+
+        await raise_size(a)
+        await wait_until(has_advice, within=60, what="the advice")
+        assert await capacity(a) == 4 * MIB
+        await raise_size(b)
+        await wait_until(has_grown, within=60, what="the growth")

@@ -86,7 +86,7 @@ async def test_bad_input_gets_a_fix_and_leaves_nothing(site: ManagedSite, make_i
         ({"name": "old"}, "choose another name"),
         ({"file": image}, "name a new file"),
         ({"lun": 0}, "belongs to volume old"),
-        ({"options": {"encrypted": True}}, "cannot be combined with --encrypted"),
+        ({"write_protected": True}, "cannot be combined with --write-protected"),
     ]
     for arguments, message in cases:
         with pytest.raises(UserError, match=message):
@@ -126,10 +126,8 @@ async def test_missing_qemu_img_is_explained_and_an_unfinished_import_leaves_not
         assert not list(site.state.glob("db*"))
 
 
-async def test_import_follows_the_device_profile(site: ManagedSite, make_image: MakeImage, tmp_path: Path) -> None:
-    capacity = (bytes(7) + b"\xff" + (4096).to_bytes(4)).ljust(32, b"\0")  # blocks of 4 KiB, fully provisioned
-    (profile := tmp_path / "disk.toml").write_text(f'capacity = "{capacity.hex(" ")}"')
+async def test_import_is_padded_to_whole_blocks(site: ManagedSite, make_image: MakeImage, tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(data := DATA + b"x" * 512)
-    await site.manage("volume add", name="db", image=make_image("db.qcow2"), options={"emulate": str(profile)})
+    await site.manage("volume add", name="db", image=make_image("db.qcow2"), block=4096, full=True)
     assert (site.state / "db.img").read_bytes() == data + bytes(4096 - 512)
     assert (site.state / "db.img").stat().st_blocks * 512 >= len(data)

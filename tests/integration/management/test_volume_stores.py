@@ -16,7 +16,6 @@ from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 
 DATA = b"d" * BLOCK
-INQUIRY = bytes((0x12, 0, 0, 0, 96, 0))
 MIB = 1 << 20
 
 
@@ -39,37 +38,29 @@ async def list_usage(array: ArrayUnderTest) -> dict[str, int | None]:
 async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOfArrays, tmp_path: Path) -> None:
     a, image = arrays.a, tmp_path / "install.iso"
     image.write_bytes(DATA.ljust(MIB, b"x"))
-    cdrom = {"write_protected": True, "removable": True, "vendor": "ACME", "product": "INSTALL", "revision": "7"}
-    assert (await add(a, "cd", file=str(image), options=cdrom))["size"] == "1MiB"
-    await add(a, "secret", "1.5Mi", options={"encrypted": True})
-    added = await local_cli(a.state, "volume", "add", "scratch", "1Gi", "--memory", "--physical=4K", "--json")
+    assert (await add(a, "cd", file=str(image), write_protected=True))["size"] == "1MiB"
+    added = await local_cli(a.state, "volume", "add", "thin", "1.5Mi", "--physical=4K", "--json")
     assert json.loads(added.output)["physical"] == 4096
     await add(a, "thick", "2M", full=True)
     await a.stop()
     await a.start()
 
-    inquiry = await a.execute(0, INQUIRY, data_in_length=96)
-    assert inquiry.data_in[1] & 0x80 and inquiry.data_in[8:36] == b"ACME    INSTALL         7   "
     assert (await a.read(0, 0)).data_in == DATA and (await a.write(0, 0, DATA)).status != 0
-    assert re.search(r"\nthick +3 +2.0 MiB +2.0 MiB +local", (await local_cli(a.state, "volume", "list")).output)
-    assert re.search(r"\nthick +3 +2.0 MiB +2.0 MiB +local", (await local_cli(a.state, "status")).output)
+    assert re.search(r"\nthick +2 +2.0 MiB +2.0 MiB +local", (await local_cli(a.state, "volume", "list")).output)
+    assert re.search(r"\nthick +2 +2.0 MiB +2.0 MiB +local", (await local_cli(a.state, "status")).output)
     before = await list_usage(a)
-    assert (before["cd"], before["scratch"], before["thick"]) == (MIB, 0, 2 * MIB)
-    for lun in (1, 2):
-        assert (await a.write(lun, 0, DATA)).status == 0 and (await a.read(lun, 0)).data_in == DATA
-    assert DATA not in (a.state / "secret.img").read_bytes() and not (a.state / "scratch.img").exists()
-    usage = await list_usage(a)
-    assert all((before[name] or 0) < (usage[name] or 0) < MIB for name in ("secret", "scratch")), usage
+    assert (before["cd"], before["thick"]) == (MIB, 2 * MIB)
+    assert (await a.write(1, 0, DATA)).status == 0 and (await a.read(1, 0)).data_in == DATA
+    assert (before["thin"] or 0) < ((await list_usage(a))["thin"] or 0) < MIB
 
-    assert not (await add(a, "secret", options={"encrypted": True}))["is_changed"]
-    with pytest.raises(UserError, match=r"volume thick exists at .* without --encrypted"):
-        await add(a, "thick", options={"encrypted": True})
-    with pytest.raises(UserError, match=r"volume secret at .* cannot be replicated: it is encrypted"):
-        await manage(a.state, "volume set", name="secret", mode="active/passive")
-    with pytest.raises(UserError, match="volume scratch loses its data"):
-        await manage(a.state, "volume remove", name="scratch")
-    await manage(a.state, "volume remove", name="secret", erase=True, force=True)
-    assert not list(a.state.glob("secret.img*")), "the key is erased too"
+    assert not (await add(a, "thin", physical=4096))["is_changed"]
+    with pytest.raises(UserError, match=r"volume thick exists at .* without --write-protected"):
+        await add(a, "thick", file=str(a.state / "thick.img"), write_protected=True)
+    with pytest.raises(UserError, match=r"volume cd at .* cannot be replicated: it is write-protected"):
+        await manage(a.state, "volume set", name="cd", mode="active/passive")
+    for option in ("--memory", "--encrypted", "--emulate=tgt"):
+        refused = await local_cli(a.state, "volume", "add", "test", "1M", option)
+        assert refused.status == 2 and "of pairvol serve --volume" in refused.error, refused
 
 
 @pytest.mark.slow
@@ -78,7 +69,7 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays:
     uuid = "0f8fad5b-d9cb-469f-a165-70867728950e"
     name, group, snapshot = (f"{kind}-{uuid}".ljust(MAX_NAME_LENGTH, "x") for kind in ("pvc", "group", "snapshot"))
     image.write_bytes(DATA.ljust(3 * MIB, b"\0"))
-    added = await add(a, name, file=str(image), mode="active/passive", group=group, options={"physical": "4096"})
+    added = await add(a, name, file=str(image), mode="active/passive", group=group, physical="4096")
     assert (added["size"], added["state"], added["physical"]) == ("3MiB", "in sync", 4096)
     await manage(a.state, "snapshot create", name=group, snapshot=snapshot)
     await b.stop()
@@ -89,21 +80,15 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays:
 
     refusals: list[tuple[str | None, JsonObject, str]] = [
         (None, {}, "the size of volume new is missing; give it after the name"),
-        (None, {"options": {"memory": True}}, "--memory requires SIZE"),
         (None, {"file": str(tmp_path / "missing.img")}, "no such file; to create it, give the volume a size"),
         ("/dev/sdb", {}, "to name the backing store, use --file /dev/sdb"),
-        ("1M", {"file": str(image), "options": {"memory": True}}, "--file and --memory are different backing stores"),
-        ("1M", {"options": {"nbd": "nbd://host/a"}}, "omit the size"),
-        ("1M", {"options": {"write_protected": True}}, "--write-protected requires --file"),
-        ("1M", {"options": {"vendor": "much too long"}}, "--vendor = 'much too long' must be 1 to 8"),
-        ("1M", {"options": {"pending": "create"}}, "has no option 'pending'"),
-        *(
-            (
-                "1M",
-                {"mode": "active/active", "options": options},
-                "volume new cannot be replicated: .*; omit that option",
-            )
-            for options in ({"memory": True}, {"encrypted": True}, {"removable": True}, {"product": "X"})
+        ("1M", {"file": str(image), "nbd": "nbd://host/a"}, "--file and --nbd are different backing stores"),
+        ("1M", {"nbd": "nbd://host/a"}, "omit the size"),
+        ("1M", {"write_protected": True}, "--write-protected requires --file"),
+        (
+            None,
+            {"mode": "active/active", "file": str(image), "write_protected": True},
+            "volume new cannot be replicated: .*; omit that option",
         ),
     ]
     for size, arguments, message in refusals:

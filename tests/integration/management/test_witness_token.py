@@ -111,7 +111,7 @@ async def test_clients_that_stall_in_the_tls_handshake_are_evicted_quietly(
 
 async def test_serve_names_the_fix_for_bad_input(witness: SecureWitnessProcess, tmp_path: Path) -> None:
     token, new, used = witness.token, f"witness serve --state-dir {tmp_path}/new", f"--state-dir {witness.state}"
-    (tmp_path / "array/config.d").mkdir(parents=True)
+    ManagedSite(tmp_path, "array").init()
     shutil.copytree(witness.state / "secrets", tmp_path / "damaged/secrets")
     identity = tmp_path / "damaged/secrets/identity.pem"
     identity.write_bytes(identity.read_bytes()[:-60])

@@ -12,6 +12,7 @@ import pytest
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SERIALS
 from storage_model.errors import PairvolError, UserError
+from storage_model.health.report import Fix, Health, Level
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -19,10 +20,24 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.waiting import wait_until
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import (
+    BLOCK,
+    ArrayUnderTest,
+    PairOfArrays,
+    PairOfManagedVolumes,
+    pair_of_arrays,
+    sense_of,
+)
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
 
 RECORD = b"precious".ljust(BLOCK, b".")
+
+
+@pytest.fixture
+async def managed(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+    """Two arrays with the pair data from ``volume add``."""
+    async with PairOfManagedVolumes(tmp_path, PairSpec("data")) as arrays:
+        yield arrays
 
 
 async def replace(at: ArrayUnderTest, site: ArrayUnderTest, name: str = "data", **options: object) -> JsonObject:
@@ -74,9 +89,8 @@ async def until_failover_ready(arrays: PairOfArrays) -> None:
 async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: Path, is_stretched: bool) -> None:
     fence = "never" if is_stretched else "data"
     specs = [PairSpec(name, group="db", fence=fence, stretched=is_stretched) for name in ("data", "log")]
-    async with pair_of_arrays(tmp_path, *specs) as arrays:
+    async with PairOfManagedVolumes(tmp_path, *specs) as arrays:
         a, b = arrays.a, arrays.b
-        await a.control(0, PairOut.CREATE, PairOption.GROUP)
         await (until_failover_ready(arrays) if is_stretched else arrays.mirroring())
         await write(a, 0, 7, RECORD)
         await register_and_reserve(a)
@@ -98,21 +112,19 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
 
 
 @pytest.mark.slow
-async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_split(arrays: PairOfArrays) -> None:
-    await arrays.create()
-    await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
-    await arrays.b.until(0, PairState.PSUS)
-    await write(arrays.b, 0, 7, RECORD)
+async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_split(managed: PairOfArrays) -> None:
+    await managed.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
+    await managed.b.until(0, PairState.PSUS)
+    await write(managed.b, 0, 7, RECORD)
     with pytest.raises(UserError, match="was modified after the split"):
-        await replace(arrays.a, arrays.a)
+        await replace(managed.a, managed.a)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_offline", [False, True])
 async def test_p_vol_that_is_rebuilt_from_a_stale_s_vol_gets_a_new_wwid(tmp_path: Path, is_offline: bool) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+    async with PairOfManagedVolumes(tmp_path, PairSpec("data")) as arrays:
         a, b = arrays.a, arrays.b
-        await arrays.create()
         await a.control(0, PairOut.SPLIT)
         await write(a, 0, 7, RECORD)
         old = await read_wwid(a)
@@ -130,11 +142,8 @@ async def test_p_vol_that_is_rebuilt_from_a_stale_s_vol_gets_a_new_wwid(tmp_path
 
 @pytest.mark.slow
 async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+    async with PairOfManagedVolumes(tmp_path, PairSpec("data")) as arrays:
         a, b, file = arrays.a, arrays.b, tmp_path / "new.img"
-        with pytest.raises(UserError, match="has not been created"):
-            await replace(a, a)
-        await arrays.create()
         await a.control(0, PairOut.SPLIT)
         await write(a, 0, 7, RECORD)
         file.write_bytes(b"x" * (4 << 20))
@@ -157,10 +166,13 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
 
 
 @pytest.mark.slow
-async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("data", group="db"), PairSpec("log", group="db")) as arrays:
+@pytest.mark.parametrize("is_managed", [False, True])
+async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Path, is_managed: bool) -> None:
+    specs = [PairSpec(name, group="db") for name in ("data", "log")]
+    async with PairOfManagedVolumes(tmp_path, *specs) if is_managed else PairOfArrays(tmp_path, specs) as arrays:
         a, b = arrays.a, arrays.b
-        await a.control(0, PairOut.CREATE, PairOption.GROUP)
+        if not is_managed:
+            await a.control(0, PairOut.CREATE, PairOption.GROUP)
         for lun in (0, 1):
             await arrays.mirroring(lun)
             await write(a, lun, 7, RECORD)
@@ -185,9 +197,8 @@ async def test_stalled_disk_is_replaced_while_its_io_hangs(
     (state := tmp_path / f"state-{hung}").mkdir()
     (disk / "data.vol").write_bytes(bytes(4 << 20))
     (state / "data.vol").symlink_to(disk / "data.vol")
-    async with pair_of_arrays(tmp_path, PairSpec("data", stretched=is_stretched)) as arrays:
+    async with PairOfManagedVolumes(tmp_path, PairSpec("data", stretched=is_stretched)) as arrays:
         a, b = arrays.a, arrays.b
-        await arrays.create()
         await (until_failover_ready(arrays) if is_stretched else arrays.mirroring())
         await write(a, 0, 7, RECORD)
         with frozen(require_tool("fsfreeze"), disk):
@@ -209,9 +220,8 @@ async def test_disk_that_hangs_during_a_restore_is_replaced(
     (state := tmp_path / "state-a").mkdir()
     (disk / "data.vol").write_bytes(bytes(4 << 20))
     (state / "data.vol").symlink_to(disk / "data.vol")
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+    async with PairOfManagedVolumes(tmp_path, PairSpec("data")) as arrays:
         a = arrays.a
-        await arrays.create()
         await manage(a.state, "snapshot create", name="data", snapshot="empty")
         await write(a, 0, 7, RECORD)
         await a.control(0, PairOut.SPLIT)
@@ -229,9 +239,8 @@ async def test_disk_that_hangs_during_a_restore_is_replaced(
 
 
 @pytest.mark.slow
-async def test_repeated_command_completes_after_a_kill(arrays: PairOfArrays, tmp_path: Path) -> None:
-    a, b = arrays.a, arrays.b
-    await arrays.create()
+async def test_repeated_command_completes_after_a_kill(managed: PairOfArrays, tmp_path: Path) -> None:
+    a, b = managed.a, managed.b
     await write(a, 0, 7, RECORD)
     for turn in range(int(os.environ.get("PAIRVOL_KILLS", "2"))):
         site, victim, file = (a, b)[turn % 2], random.choice((a, b)), str(tmp_path / f"{turn}.img")
@@ -239,9 +248,88 @@ async def test_repeated_command_completes_after_a_kill(arrays: PairOfArrays, tmp
         await asyncio.sleep(random.uniform(0, 0.1))
         await victim.kill()
         await victim.start()
-        await arrays.linked()
+        await managed.linked()
         with suppress(PairvolError):
             await command
         assert (await replace(site, site, file=file, force=True))["state"] == "in sync"
-        await arrays.mirroring()
+        await managed.mirroring()
         assert RECORD in Path(file).read_bytes()
+
+
+# Hand-written pairs, which are rebuilt only at the configured path
+
+
+async def wait_for_move_advice(array: ArrayUnderTest) -> Fix:
+    async def find() -> Fix | None:
+        findings = Health.from_json(await manage(array.state, "health")).findings
+        fixes = (fix for finding in findings for fix in finding.fixes if fix.command.startswith("pairvol volume move"))
+        return next((fix for fix in fixes if "is connected" not in fix.condition), None)
+
+    fix = await wait_until(find, within=60, what="the advice to move the volume")
+    assert fix is not None
+    return fix
+
+
+async def follow_advice(arrays: PairOfArrays, fix: Fix) -> None:
+    """Run the advised command as it is printed, and wait until both sites are healthy."""
+    done = await local_cli(arrays.a.state, *fix.command.split()[1:])
+    assert done.status == 0, done
+
+    async def is_healthy() -> bool:
+        reports = [Health.from_json(await manage(array.state, "health")) for array in (arrays.a, arrays.b)]
+        return all(report.level is Level.HEALTHY for report in reports)
+
+    await wait_until(is_healthy, within=60, what="the health of both sites")
+
+
+@pytest.mark.slow
+async def test_intact_hand_written_replica_is_not_moved(arrays: PairOfArrays, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="has not been created"):
+        await replace(arrays.a, arrays.a)
+    await arrays.create()
+    for file in (None, str(tmp_path / "new.img")):
+        with pytest.raises(UserError, match=r"site-b\.toml; give it a new file or device there"):
+            await replace(arrays.b, arrays.b, file=file, force=True)
+    assert not list(tmp_path.rglob("*.img")) and (await arrays.b.status(0)).state is PairState.PAIR
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["a", "b"])
+@pytest.mark.parametrize("is_emptied", [False, True], ids=["missing", "blank"])
+async def test_advice_rebuilds_the_lost_disk_of_a_hand_written_pair(
+    arrays: PairOfArrays, site: str, is_emptied: bool
+) -> None:
+    lost = arrays.a if site == "a" else arrays.b
+    await arrays.create()
+    await write(arrays.a, 0, 7, RECORD)
+    wwid = await read_wwid(arrays.a)
+    await lost.stop()
+    (lost.state / "data.vol").unlink()
+    if is_emptied:
+        (lost.state / "data.vol").write_bytes(bytes(4 << 20))
+    await lost.start()
+    await follow_advice(arrays, await wait_for_move_advice(arrays.a))
+    assert RECORD in lost.file("data") and arrays.equal() and await read_wwid(lost) == wwid
+
+
+async def test_advice_replaces_the_stalled_disk_of_a_hand_written_pair(
+    disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+) -> None:
+    old = disk / "data.vol"
+    old.write_bytes(bytes(4 << 20))
+    async with pair_of_arrays(tmp_path, PairSpec("data", backends={"b": {"file": old}})) as arrays:
+        a = arrays.a
+        b = arrays.b
+        await arrays.create()
+        with frozen(require_tool("fsfreeze"), disk):
+            await write(a, 0, 7, RECORD)
+            fix = await wait_for_move_advice(a)
+            assert "configuration file" in fix.condition and "restart" in fix.condition
+            with pytest.raises(UserError, match="give it a new file or device there"):
+                await replace(a, b, force=True)
+        await b.kill()
+        b.config.write_text(b.config.read_text().replace(str(old), "data.vol"))
+        await b.start()
+        await wait_for_move_advice(a)
+        await follow_advice(arrays, fix)
+        assert RECORD in b.file("data") and arrays.equal()

@@ -164,12 +164,13 @@ async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tm
     server.file.write_bytes(X.ljust(1 << 20, b"\0"))
     await server.start("nbdkit", "file", server.file)
     async with PairOfArrays(tmp_path, []) as arrays:
-        a, b, options = arrays.a, arrays.b, {"nbd": server.uri}
+        a = arrays.a
+        b = arrays.b
         await wait_until(lambda: "is up" in a.log and "is up" in b.log, what="the link")
-        assert (await manage(a.state, "volume add", name="local", options=options))["size"] == "1MiB"
+        assert (await manage(a.state, "volume add", name="local", nbd=server.uri))["size"] == "1MiB"
         assert (await a.read(0, 0, 8)).data_in == X
         assert (await manage(a.state, "volume list"))["volumes"][0]["used_bytes"] is None
         await manage(a.state, "volume remove", name="local", force=True)
-        added = await manage(a.state, "volume add", name="db", mode="active/passive", options=options)
+        added = await manage(a.state, "volume add", name="db", mode="active/passive", nbd=server.uri)
         assert (added["state"], added["sites"][0]["file"]) == ("in sync", server.uri)
         assert (b.state / "db.img").read_bytes() == server.file.read_bytes() == X.ljust(1 << 20, b"\0")

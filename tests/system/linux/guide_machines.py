@@ -71,6 +71,7 @@ class ArrayMachine:
         self.namespace = namespace
         self.state = directory / site
         self._directory = directory
+        self._file = directory / f"etc-{site}" / "array.toml"
         path = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin"
         self._prefix = namespace.inside("env", f"PAIRVOL_STATE_DIR={self.state}", f"PYTHONPATH={ROOT}", f"PATH={path}")
         self.array = Array(directory, name=site, wrapper=self._prefix)
@@ -92,6 +93,7 @@ class ArrayMachine:
             if service[1] in ("restart", "stop"):
                 await self.array.stop()
             if service[1] != "stop":
+                self._use_file()
                 await self.array.start()
             return 0, ""
         if " --systemd" in command:
@@ -99,6 +101,7 @@ class ArrayMachine:
             if status == 0:
                 await self.array.start()
             return status, text
+        command = command.replace("/etc/pairvol", str(self._file.parent))
         command = command.replace("/var/lib/pairvol", str(self.state)).replace("/srv/", f"{self._directory}/")
         process = await asyncio.create_subprocess_exec(
             *self._prefix, "bash", "-c", f"exec {command}",
@@ -112,6 +115,10 @@ class ArrayMachine:
             raise
         assert process.returncode is not None
         return process.returncode, output.decode()
+
+    def _use_file(self) -> None:
+        if self._file.exists():
+            self.array.arguments = ["--config", str(self._file), "--state-dir", str(self.state)]
 
     async def destroy(self) -> None:
         """Kill the array and erase its disk, which leaves an empty machine at the same address."""

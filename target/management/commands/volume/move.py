@@ -237,7 +237,9 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
     size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
     is_intact = control is not None and await _is_store_intact(array.volumes[volume.name].store)
     if not volume.is_managed:  # only its operator may give it another path
-        if volume.file is None or store not in (None, old):
+        if volume.file is None:
+            volume.check_is_managed(f"name a new store there, restart, and run pairvol volume accept {volume.name}")
+        if store not in (None, old):
             volume.check_is_managed(_HAND_WRITTEN_FIX)
         store = old
     is_generated = old is not None and _is_generated(old, volume.name, place)
@@ -245,6 +247,8 @@ async def _plan_move(context: Context, order: _Order) -> _Move:
     if control is not None and not is_done and (is_intact or is_stalled(array.volumes[volume.name].store)):
         volume.check_is_managed(_HAND_WRITTEN_FIX)
     if is_done and control is not None and old is not None and not control.replica.is_rolled_back:
+        if order.store is None and control.replica.state is not PairState.COPY:
+            volume.check_is_managed(_HAND_WRITTEN_FIX)  # nothing shows that this store is a new one
         return _Move(volume, pair, old, size_bytes, Plan(), is_done=True)
     losses = await _list_lost_writes(context, name, must_settle=not is_done)
     discards_writes, space = bool(losses), list[SpaceNeed]()
