@@ -192,7 +192,7 @@ def _check_schedules(catalog: Catalog, site: Inventory, groups: Groups, kind: _K
             # The recovery points of the two names are separate, so both backups continue.
             held = (name_entry(SCHEDULE, name), name_entry(SCHEDULE, group)) if kind.name == SCHEDULE else ()
             choices = kind.suggest_end(name), kind.suggest_end(group)
-            alternative = f"first end one of them with pairvol {kind.end.format('NAME')}"
+            alternative = f"first run pairvol {kind.end.format(name)}, or the same for {group}"
             yield Conflict(Rule.SCHEDULE_OVERLAP, f"{kind.name} of {name}", text, alternative, choices, held)
 
 

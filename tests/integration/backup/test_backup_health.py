@@ -76,7 +76,8 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     await wait_for_health(berlin, lambda health: health.schedules[1].age_seconds)
     for name in ("db", "log"):
         await berlin.manage("volume set", name=name, mode="local", force=True)
-    await follow_advice(await wait_for_findings(paris, Kind.SCHEDULE_FAILED, Kind.SCHEDULE_FAILED), paris)
+    await berlin.manage("volume set", name="log", group="log", force=True)  # as the last member, it kept the group
+    await follow_advice(await wait_for_findings(paris, Kind.CONFLICT, Kind.CONFLICT), paris)
     async with asyncio.timeout(FIRST_CONNECTION_SECONDS):  # a vault must not wait for a second site
         await oslo.manage("backup remove", name="shop")
     assert not (await wait_for_findings(oslo)).schedules

@@ -181,7 +181,7 @@ async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installat
         (berlin, "backup add", {"token": foreign}, "has not issued this token"),
         (berlin, "backup add", {"name": "nothing", "token": token}, "no volume or group nothing(?!.*--site)"),
         (berlin, "backup add", {"every": "5"}, "--every '5' is not an interval.* such as 15min"),
-        (berlin, "backup add", {"name": "db", "token": token}, "the schedule of shop includes volume db"),
+        (berlin, "backup add", {"name": "db", "token": token}, "the backup of shop includes volume db"),
         (berlin, "backup restore", {"point": "1999"}, f"matches no recovery points.* such as {point['point']}"),
         (berlin, "backup promote", {}, "berlin is not a vault"),
         (berlin, "backup remove", {}, "later writes to shop do not reach oslo.*--force"),
