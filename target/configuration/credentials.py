@@ -217,7 +217,7 @@ def load_web_token(config: WebConfig) -> Secret | None:
     if not is_loopback(config.address.host):
         raise UserError(
             f"web UI at {config.address}: other hosts can reach it",
-            fix="set a password with http.token_file or --http-token-file",
+            fix="set a password with http.token_file in the --config file",
         )
     return None
 

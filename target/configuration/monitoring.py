@@ -78,12 +78,12 @@ class WebConfig(Table, frozen=True, kw_only=True):
     listen: Annotated[Address | None, ADDRESS] = None
     """The listening address (`--http`). Without it there is no web UI."""
     token_file: OptionalPath = None
-    """The file with the password (`--http-token-file`). Required unless `listen` is a loopback address."""
+    """The file with the password. Required unless `listen` is a loopback address."""
     peer_url: Annotated[str, Converted(_check_url)] = field(name="other", default="")
-    """The URL of the peer's web UI (`--http-other`), which must have the same password. With it, the page shows the
+    """The URL of the peer's web UI, which must have the same password. With it, the page shows the
     peer even while the link is down."""
     hosts: Annotated[tuple[str, ...] | None, list_of(_check_host), RELOADABLE] = None
-    """The [DNS names](security.md#web-ui) under which browsers open the web UI (`--http-host`, repeatable). IP
+    """The [DNS names](security.md#web-ui) under which browsers open the web UI. IP
     addresses, `localhost` and the name in `listen` need no entry."""
 
     @property

@@ -10,11 +10,9 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from storage_model.errors import UserError, did_you_mean
-from storage_model.options.broker import broker_flag
 from target.configuration.access import AccessConfig, ChapConfig, check_luns
 from target.configuration.config import ArrayConfig, ArraySection
 from target.configuration.login import LoginConfig
-from target.configuration.monitoring import EventsConfig
 from target.configuration.portals import (
     DEFAULT_GROUP_TAG,
     MAX_PORTAL_GROUPS,
@@ -39,7 +37,8 @@ from target.configuration.volumes import VolumeConfig
 _Table = TypeVar("_Table", bound=Table)
 
 _ARRAY_OPTIONS = {"iqn": "--iqn", "background_rate": "--background-rate", "allow_faults": "--allow-faults"}
-_HTTP_OPTIONS = {"listen": "--http", "token_file": "--http-token-file", "other": "--http-other", "hosts": "--http-host"}
+_HTTP_OPTIONS = {"listen": "--http"}
+_EVENTS_OPTIONS = {"broker": "--broker"}
 _SINGULARS = {"addresses": "address", "luns": "lun", "volumes": "volume"}
 """The settings that are repeated to build a list."""
 
@@ -59,10 +58,8 @@ def apply_options(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfi
         config = replace(config, login_section=_override_login(config.login_section, options["login"]))
     if values := _collect(options, _HTTP_OPTIONS):
         config = replace(config, http=_override(config.http, values, Origin(option_names=_HTTP_OPTIONS)))
-        config.http.check_is_enabled()
-    broker_options = {key: broker_flag(key) for key in list_keys(EventsConfig)}
-    if values := _collect(options, broker_options):
-        config = replace(config, events=read_table(EventsConfig, values, Origin(option_names=broker_options)))
+    if values := _collect(options, _EVENTS_OPTIONS):
+        config = replace(config, events=_override(config.events, values, Origin(option_names=_EVENTS_OPTIONS)))
     values = {key: value for key, value in _collect(options, _ARRAY_OPTIONS).items() if value}
     return replace(config, **read_keys(list_keys(ArraySection), values, Origin(option_names=_ARRAY_OPTIONS)))
 

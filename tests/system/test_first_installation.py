@@ -70,15 +70,15 @@ async def test_seven_commands_suffice_for_a_protected_volume(
     async with AsyncExitStack() as stack:
         machines = await make_machines(stack, tmp_path)
         await start_etcd(stack, machines["witness"], require_tool("etcd"), authority, tmp_path)
-        witness = f"--witness={WITNESS}", f"--witness-ca={client.ca}", f"--witness-certificate={client.certificate}"
-        init = "pairvol", "init", "berlin", "--address", ADDRESSES["berlin"], *witness
-        token = (await enter("berlin", *init, f"--witness-key={client.private_key}")).split()[-1]
+        token = (await enter("berlin", "pairvol", "init", "berlin", "--address", ADDRESSES["berlin"])).split()[-1]
         await enter("paris", "pairvol", "join", "paris", "--address", ADDRESSES["paris"], token)
         for site in ("berlin", "paris"):
             wrapper = machines[site].inside("env", f"PAIRVOL_STATE_DIR={tmp_path / site}")
             array = await Array(tmp_path, name=site, wrapper=wrapper).start()
             stack.push_async_callback(array.stop)
         await wait_until(lambda: " is up" in array.log, within=120, what="the link")
+        tls = f"--ca={client.ca}", f"--certificate={client.certificate}", f"--private-key={client.private_key}"
+        await enter("berlin", "pairvol", "witness", "set", WITNESS, *tls)
         await enter("berlin", *"pairvol volume add db 100G --active-active --group shop".split())
         host = json.loads(await enter("paris", *f"pairvol host add {HOST} --near berlin --volume db --json".split()))
         await enter("witness", *qemu_io(qemu, host, "berlin", "write -P 0x5a 0 1M"))

@@ -2,7 +2,6 @@
 
 import argparse
 
-from storage_model.options.broker import BROKER_KEYS, FORBIDDEN_KEY, broker_flag
 from target.assembly.config_source import ConfigSource
 from target.cli.array import serve
 from target.cli.command import SURPLUS_WORD, LocalCommand
@@ -47,7 +46,7 @@ access rule settings for --access (an [[access]] section uses '_' for '-', and t
   lun=N                    expose this LUN; repeatable (default: all)
   volume=NAME              expose this volume, instead of lun; repeatable
   read-only                reject writes
-  admin                    allow pair control and management commands
+  admin                    allow pair control (pairvol cci)
   chap-user=NAME           require CHAP with this user name, and one of the next two settings
   chap-secret-file=FILE    read the CHAP secret from this file, which must be readable only by its owner
   chap-secret-env=NAME     read the CHAP secret from this environment variable
@@ -115,10 +114,9 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
         "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
     )
     parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated)")
-    parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker")
-    for key, (metavar, text) in BROKER_KEYS.items():
-        parser.add_argument(broker_flag(key), metavar=metavar, help=text)
-    parser.add_argument(broker_flag(FORBIDDEN_KEY), help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker (events.broker)"
+    )
     parser.add_argument(
         "--background-rate",
         metavar="SIZE",
@@ -154,11 +152,6 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
         " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
     )
     parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here (http.listen)")
-    parser.add_argument("--http-token-file", metavar="FILE", help="file with the web UI's password (http.token_file)")
-    parser.add_argument("--http-other", metavar="URL", help="the peer's web UI, with the same password (http.other)")
-    parser.add_argument(
-        "--http-host", action="append", metavar="NAME", help="a DNS name of the web UI; repeatable (http.hosts)"
-    )
     parser.add_argument(
         "--trace",
         action="append",

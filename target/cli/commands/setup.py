@@ -15,7 +15,7 @@ from storage_model.process.locations import default_state_dir
 from storage_model.protocol.management import JsonObject
 from target.cli.command import LocalCommand
 from target.cli.systemd import ARRAY_SERVICE
-from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT, WITNESS_OPTIONS
+from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT
 
 _EPILOG = """\
 example:
@@ -47,10 +47,9 @@ def _add_init_arguments(parser: argparse.ArgumentParser) -> None:
         "--witness",
         action="append",
         metavar="TOKEN",
-        help="the token of pairvol witness serve (-: standard input), or the URL of each member of an etcd cluster",
+        help="the token of pairvol witness serve (-: standard input), or the URL of each member of an etcd cluster;"
+        " for etcd with credentials, use pairvol witness set",
     )
-    for key, (option, metavar, text) in WITNESS_OPTIONS.items():
-        parser.add_argument(option, dest=key, metavar=metavar, help=text)
     parser.add_argument(
         "--vault", action="store_true", help="receive the backups of other sites, and print their token"
     )

@@ -19,8 +19,6 @@ from target.configuration.volumes import check_name
 from target.configuration.witness import WitnessConfig
 from target.management.setup import commands
 from target.management.setup.default_store import parse_default_store
-from target.management.setup.options import WITNESS_OPTIONS
-from target.management.setup.site_directory import read_file
 from target.management.setup.witness_access import check_built_in_witness, check_etcd, find_token, resolve_token
 from target.volumes.block_device import find_stable_path
 
@@ -51,32 +49,16 @@ def _parse_listen(text: str) -> Address:
 
 
 def _read_witness(args: argparse.Namespace) -> WitnessSettings | None:
-    """Test the witness of the options, if any, and return it with the contents of its files. Raises UserError."""
-    table = {key: value for key in WITNESS_OPTIONS if (value := getattr(args, key)) is not None}
+    """Test and return the witness of ``--witness``, if any. Raises UserError."""
     if args.witness is None:
-        if table:
-            raise UserError(
-                f"{WITNESS_OPTIONS[next(iter(table))][0]} requires --witness",
-                fix="add --witness with the URL of etcd, such as https://192.0.2.9:2379",
-            )
         return None
-    if token := find_token(args.witness, [WITNESS_OPTIONS[key][0] for key in table]):
+    if token := find_token(args.witness, ()):
         settings = resolve_token(token)
         check_built_in_witness(token, settings)
         return settings
-    table = {"endpoints": args.witness, **table}
-    names = {"endpoints": "--witness"} | {key: option for key, (option, _, _) in WITNESS_OPTIONS.items()}
-    config = read_table(WitnessConfig, table, Origin(option_names=names))
+    config = read_table(WitnessConfig, {"endpoints": args.witness}, Origin(option_names={"endpoints": "--witness"}))
     check_etcd(config)
-    files = {key.removesuffix("_file"): _read_text(path) for key, path in table.items() if key.endswith("_file")}
-    return WitnessSettings(tuple(config.urls), keep_credentials=False, user=config.user or None, **files)
-
-
-def _read_text(path: str) -> str:
-    try:
-        return read_file(path).decode()
-    except UnicodeDecodeError:
-        raise UserError(f"{path} is not UTF-8 text", fix="certificates and keys must be in PEM format") from None
+    return WitnessSettings(tuple(config.urls), keep_credentials=False)
 
 
 def _parse_files(texts: list[str]) -> dict[str, str]:

@@ -89,7 +89,7 @@ def check_built_in_witness(token: WitnessToken, settings: WitnessSettings) -> No
 def check_etcd(config: WitnessConfig) -> None:
     """Log in at etcd, and write a test key. Blocks; raises UserError."""
     tls, password = load_witness_credentials(config)
-    fix = "start etcd or correct the --witness options, or omit them and run pairvol witness set later"
+    fix = "start etcd or correct --witness, or omit it and run pairvol witness set later, which takes credentials"
     asyncio.run(_check(config.endpoints, Credentials(tls, config.user, password), fix))
 
 

@@ -158,7 +158,7 @@ async def test_rejected_broker_login_is_logged_once_and_service_continues(
         assert log.read_text().count("MQTT") == 1 and SECRET not in log.read_text()
 
     if side == "array":
-        async with running_array(tmp_path, "--volume", "1MiB", "--portal", "127.0.0.1:0", *broker.options) as array:
+        async with running_array(tmp_path, "--config", site(tmp_path, broker)) as array:
             await check(array.process.log)
             await array.assert_serving()
     else:

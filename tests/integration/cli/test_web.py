@@ -33,10 +33,18 @@ HTTP = "--http", "127.0.0.1:0"
 @asynccontextmanager
 async def array_with_web_ui(directory: Path, *arguments: str) -> AsyncIterator[tuple[ArrayProcess, str]]:
     """Run an array with a web UI, and yield the array and the UI's URL."""
-    async with running_array(directory, *ANY, "--volume", "64M,name=disk", *HTTP, *arguments) as array:
+    volume = () if "--config" in arguments else ("--volume", "64M,name=disk")
+    async with running_array(directory, *ANY, *volume, *HTTP, *arguments) as array:
         found = re.search(r"web UI: listening at (http://\S+)", array.log)
         assert found is not None, array.log
         yield array, found[1]
+
+
+def configure(directory: Path, key: str) -> tuple[str, str]:
+    """Write a configuration with one volume and a further ``key`` of the web UI, and return the option for it."""
+    path = directory / "array.toml"
+    path.write_text(f'[array]\n[[volumes]]\nname = "disk"\nsize = "64M"\n[http]\nlisten = "127.0.0.1:0"\n{key}\n')
+    return "--config", str(path)
 
 
 async def get(url: str, **options: Any) -> tuple[int, str]:
@@ -112,7 +120,7 @@ async def test_token_is_accepted_as_bearer_or_basic_authentication(tmp_path: Pat
     token = tmp_path / "token"
     token.write_text("a long enough password\n")
     token.chmod(0o600)
-    async with array_with_web_ui(tmp_path, "--http-token-file", str(token)) as (_, url):
+    async with array_with_web_ui(tmp_path, *configure(tmp_path, f'token_file = "{token}"')) as (_, url):
         browser = base64.b64encode(b"anybody:a long enough password").decode()
         for header, expected_status in (
             (None, 401),
@@ -131,7 +139,8 @@ async def test_reload_reads_the_password_again(tmp_path: Path) -> None:
     token, state = tmp_path / "token", tmp_path / "state"
     token.touch(mode=0o600)
     token.write_text("the first password")
-    async with array_with_web_ui(tmp_path, "--http-token-file", str(token), "--state-dir", str(state)) as (_, url):
+    arguments = configure(tmp_path, f'token_file = "{token}"')
+    async with array_with_web_ui(tmp_path, *arguments, "--state-dir", str(state)) as (_, url):
         token.write_text("the second password")
         assert (await manage(state, "config reload"))["changes"] == ["http.token_file: the contents have changed"]
         for word, expected_status in (("first", 401), ("second", 200)):
@@ -139,7 +148,7 @@ async def test_reload_reads_the_password_again(tmp_path: Path) -> None:
 
 
 async def test_request_for_an_unknown_host_name_is_rejected(tmp_path: Path) -> None:
-    async with array_with_web_ui(tmp_path, "--http-host", "san.example.org") as (_, url):
+    async with array_with_web_ui(tmp_path, *configure(tmp_path, 'hosts = ["san.example.org"]')) as (_, url):
         for host in ("localhost:8080", "192.0.2.1", "[::1]:80", "[::1]", "SAN.example.org.:443"):
             assert (await get(url, headers={"Host": host}))[0] == 200, host
         for host in ("example.org", "127.0.0.1.example.org:80", "localhost.example.org", "localhost:x", "["):
@@ -150,8 +159,7 @@ async def test_request_for_an_unknown_host_name_is_rejected(tmp_path: Path) -> N
 
 def test_unsafe_or_incomplete_http_options_are_rejected() -> None:
     arguments = *ANY, "--volume", "1M"
-    assert_user_error([*arguments, "--http", "0.0.0.0:0"], "other hosts can reach it", "--http-token-file")
-    assert_user_error([*arguments, "--http-other", "http://192.0.2.1"], "--http-other requires --http")
+    assert_user_error([*arguments, "--http", "0.0.0.0:0"], "other hosts can reach it", "http.token_file")
 
 
 async def test_alert_rules_and_dashboard_queries_run_in_prometheus(

@@ -157,7 +157,6 @@ async def test_init_names_the_cause_if_it_cannot_use_the_witness(witness: Secure
             witness.token[:-1]: "mistyped or incomplete; run pairvol witness token",
             "pv1" + witness.token[3:]: "this is a join token",
             "127.0.0.1": "neither a witness token nor",
-            f"{witness.token} --witness-ca ca.pem": "--witness-ca is for etcd",
             f"{witness.token} --witness {plain.direct_url}": "cannot be combined",
             f"https://127.0.0.1:{witness.port}": "certificate verification failed.*token",
             f"http://127.0.0.1:{free_port()}": "Connection refused; start etcd",

@@ -3,7 +3,6 @@
 import pytest
 
 from storage_model.errors import UserError
-from target.cli.commands.serve import load_configuration
 from target.configuration.monitoring import EventsConfig
 from target.configuration.schema import Origin, read_table
 
@@ -23,18 +22,3 @@ BROKER = "mqtts://user@broker"
 def test_empty_key_of_events_is_rejected(values: dict[str, str], problem: str) -> None:
     with pytest.raises(UserError, match=problem):
         read_table(EventsConfig, values, Origin("f.toml", "events"))
-
-
-@pytest.mark.parametrize(
-    ("options", "problem"),
-    [
-        (f"--broker={BROKER} --broker-password-env=", "must be the name of an environment variable"),
-        ("--broker=mqtt://broker --broker-password-file=", "--broker-password-file requires a user name"),
-        ("--broker=mqtt://broker --broker-ca-file=", "--broker-ca-file requires TLS"),
-        ("--broker-ca-file=", "--broker-ca-file requires --broker"),
-        ("--http-token-file=", "--http-token-file requires --http"),
-    ],
-)
-def test_empty_option_is_rejected(options: str, problem: str) -> None:
-    with pytest.raises(UserError, match=problem):
-        load_configuration(["--volume=1MiB", *options.split()])

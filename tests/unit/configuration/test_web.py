@@ -22,22 +22,12 @@ def test_section_is_parsed_with_the_token_file_relative_to_the_configuration() -
     assert parse_config(ARRAY, "a.toml").web is None
 
 
-def test_each_option_overrides_only_its_own_key(tmp_path: Path) -> None:
+def test_option_overrides_only_its_own_key_and_the_others_keep_their_origin(tmp_path: Path) -> None:
     (path := tmp_path / "a.toml").write_text(SECTION)
-    address, token, other = Address("0.0.0.0", 8080), str(tmp_path / "token"), "http://b:8080"
-    for option, value, expected in (
-        ("--http", "127.0.0.1:1", WebConfig(listen=Address("127.0.0.1", 1), token_file=token, peer_url=other)),
-        ("--http-token-file", "mine", WebConfig(listen=address, token_file="mine", peer_url=other)),
-        ("--http-other", "https://c", WebConfig(listen=address, token_file=token, peer_url="https://c")),
-    ):
-        assert load_configuration(["--config", str(path), option, value])[0].web == expected
-
-
-def test_overridden_section_still_names_the_origin_of_each_key(tmp_path: Path) -> None:
-    (path := tmp_path / "a.toml").write_text(SECTION)
-    for option, label in (("--http=[::1]:1", f"{path}: http.token_file"), ("--http-token-file=t", "--http-token-file")):
-        token = load_configuration(["--config", str(path), option])[0].http.token
-        assert token is not None and token.key_label == label
+    web = load_configuration(["--config", str(path), "--http", "127.0.0.1:1"])[0].http
+    expected = WebConfig(listen=Address("127.0.0.1", 1), token_file=str(tmp_path / "token"), peer_url="http://b:8080")
+    assert web == expected
+    assert web.token is not None and web.token.key_label == f"{path}: http.token_file"
 
 
 @pytest.mark.parametrize(

@@ -138,7 +138,7 @@ class WebServer:
             return None
         config, name = self._array.config.web, _parse_host(request.headers.get("Host", "localhost"))
         if config is not None and not config.accepts_host(name):
-            fix = "use the IP address, or add the name to http.hosts (or --http-host) and run pairvol config reload"
+            fix = "use the IP address, or add the name to http.hosts and run pairvol config reload"
             return web.Response(status=421, text=f"{name[:255]!a} is not a known name of this web UI: {fix}\n")
         if self._token is not None or self._needs_token:  # a reload changes the address before the password
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})

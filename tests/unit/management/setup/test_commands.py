@@ -21,7 +21,6 @@ from target.harness.processes import ROOT, free_port
 from target.management.setup import witness_access
 from target.management.setup.site_directory import Joins, SiteDirectory
 from target.management.setup.vault_settings import load_settings
-from tests.support.link_certificates import Authority
 
 Run = Callable[[str], dict]
 Refused = Callable[[str], str]
@@ -86,16 +85,11 @@ def test_sites_get_distinct_identities_and_admit_no_host(run: Run, init: str) ->
 def test_repeated_init_keeps_identity_and_settings_and_can_correct_the_address(
     run: Run, init: str, tmp_path: Path
 ) -> None:
-    files = Authority(tmp_path).issue("client", None)
-    tls = f"--witness-ca {files.ca} --witness-certificate {files.certificate} --witness-key {files.private_key}"
-    first = run(f"{init} --witness https://192.0.2.9 {tls}")
-    files.private_key.unlink()
+    first = run(f"{init} --witness https://192.0.2.9")
     before = snapshot(tmp_path)
     second = run("init berlin --address 127.0.0.1 --state-dir a")
     assert [path.name for path, data in snapshot(tmp_path).items() if before[path] != data] == ["setup.json"]
     assert first["token"] != second["token"] and second["witness"] == ["https://192.0.2.9:2379"]
-    witness = load("a").witness
-    assert witness is not None and witness.key_pair is not None and "PRIVATE KEY" in witness.key_pair.private_key
     third = run("init berlin --address 127.0.0.3 --state-dir a")
     assert (third["serial"], JoinToken.decode(third["token"]).address.host) == (first["serial"], "127.0.0.3")
 
@@ -133,8 +127,6 @@ def test_bad_input_gets_one_line_and_changes_nothing(run: Run, refused: Refused,
         f"join berlin --state-dir b --address 127.0.0.2 {token}": "give this site another name",
         f"{init} --iscsi-port 0": "not a port number",
         f"{init} --witness 192.0.2.9": "'192.0.2.9' is neither a witness token nor an http or https URL",
-        f"{init} --witness https://w --witness-key k": "--witness-certificate and --witness-key must be set together",
-        f"{init} --witness-user u": "--witness-user requires --witness",
         init.replace("berlin", "a/b"): "SITE",
     }.items():
         assert message in refused(line), line
