@@ -422,11 +422,13 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
 
     ``rolled_back`` stays set until an operator names the resync source, takes over, or deletes the pair. An epoch that
     was proposed in PAIR does not resume mirroring if a fault has since suspended the pair. If it also moves the
-    P-VOL of a pair with an arbiter, the new P-VOL is fenced, because the old one may still win the witness.
+    P-VOL of a pair with an arbiter, the new P-VOL is fenced, because the old one may still win the witness. So is a
+    new P-VOL whose disk has failed since the proposal, because only the old one has reliable data.
     """
     if value.state is PairState.PAIR and record.state is PairState.PSUE:
         old_p_serial = record.committed.p_serial
-        if value.arbiter and value.p_serial != old_p_serial and old_p_serial not in record.disk_failed:
+        is_unsafe = bool(value.arbiter) or value.p_serial in record.disk_failed
+        if is_unsafe and value.p_serial != old_p_serial and old_p_serial not in record.disk_failed:
             record = fence_record(record, old_p_serial)
         return replace(record, committed=value, prepared=None)
     is_unresolved = value.state in SUSPENDED_STATES and not value.superseded

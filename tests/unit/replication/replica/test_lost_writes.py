@@ -6,13 +6,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRefused, VolumeError
+from target.replication.data_path.host_access import AccessCase, classify_access
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.support.fake_disk import FakeDisk
 from tests.support.health import health_text, suggested_commands
 from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
 
@@ -267,6 +270,33 @@ async def test_unforced_resync_from_replica_with_unannounced_loss_suspends_pair(
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
     await pair.until(PairState.PSUE)
     assert pair.b.replica.record.disk_failed == (pair.b.serial,)
+
+
+async def test_swap_in_doubt_does_not_let_a_disk_serve_that_has_failed_since(pair: LosingPair) -> None:
+    await pair.mirror()
+    assert await pair.a.write(7, "acknowledged")
+    pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
+    assert await refusal(pair.b.do(PairVerb.SWAP_RESYNC, no_copy=True)) is Refusal.NO_VOTE
+    await pair.quiet()
+    await pair.volumes["b"].write(0, block("not flushed"))
+    pair.volumes["b"].bad = True
+    assert await outcome(pair.b.volume.flush()) is MediumFailure
+    pair.volumes["b"].bad = False
+    await pair.connect()
+    await pair.quiet()
+    assert pair.b.replica.role is PairRole.P_VOL and pair.b.replica.record.disk_failed == (pair.b.serial,)
+    assert classify_access(pair.b.replica) is AccessCase.FENCED
+    for site in (pair.a, pair.b):
+        assert suggested_commands(site.control.status()) == [
+            f"pairvol pair resync quorum0 --from {pair.a.serial} --force",
+            f"pairvol volume move quorum0 --site {pair.b.serial}",
+        ]
+
+    wwid = pair.a.replica.record.committed.wwid
+    await pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)
+    await pair.until(PairState.PAIR)
+    assert await pair.b.read(7) == "acknowledged" and await pair.b.write(8, "new")
+    assert pair.b.replica.record.committed.wwid == wwid
 
 
 async def test_resync_from_source_that_lost_writes_suspends_pair(pair: LosingPair) -> None:
