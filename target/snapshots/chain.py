@@ -422,7 +422,7 @@ class SnapshotChain:
         is_durable = False
         with suppress(VolumeError):
             for file in reversed(dropped):  # first, because the catalog may need the space
-                await self._store.delete(file.number)
+                await self._store.discard(file.number)
                 is_durable = True
                 await self.overlays.delete(file.number)
         for file in dropped:
@@ -433,6 +433,10 @@ class SnapshotChain:
         except VolumeError:
             if not is_durable:
                 raise
+        else:
+            with suppress(VolumeError):  # the next start deletes what is left
+                for file in dropped:
+                    await self._store.delete(file.number)
 
     async def _wait_loss_recorded(self) -> None:
         if (task := self._unrecorded_loss) is None:

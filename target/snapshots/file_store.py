@@ -117,6 +117,7 @@ class SideFileDirectory:
             except OSError as error:
                 # The array itself deletes the file of a resync image, or of a deleted snapshot, before its record.
                 is_expected = record is not None and record.is_usable and not record.kind.is_temporary
+                is_expected = is_expected and not os.path.exists(self._tombstone(number))
                 if is_expected or not isinstance(error, FileNotFoundError):
                     self.close_unclaimed()
                     problem = f"the side file {self._path(number)} is unavailable: {error.strerror}"
@@ -159,6 +160,9 @@ class SideFileDirectory:
     async def delete(self, number: int) -> None:
         await self._run(partial(self.delete_now, number))
         await self._run(self._remove_directory)
+
+    async def discard(self, number: int) -> None:
+        await self._run(partial(self._discard, number))
 
     def delete_now(self, number: int) -> None:
         """Durably delete a file and free its space, although it is open. Blocks; thread-safe. Raises OSError."""
@@ -205,6 +209,10 @@ class SideFileDirectory:
     def _path(self, number: int) -> Path:
         return self.directory / f"{self._owner}.{abs(number)}{'.overlay' if number < 0 else ''}"
 
+    def _tombstone(self, number: int) -> Path:
+        """Return the name of a discarded file, which stays, empty, until the catalog has recorded the loss."""
+        return Path(f"{self._path(number)}.discarded")
+
     def _find_existing(self) -> Path:
         return next(filter(os.path.lexists, (self.directory, *self.directory.parents)))
 
@@ -236,6 +244,18 @@ class SideFileDirectory:
 
     def _delete(self, number: int) -> None:
         _delete_file(self._path(number))
+        _delete_file(self._tombstone(number))
+
+    def _discard(self, number: int) -> None:
+        with self._deletion_lock:
+            try:
+                self._path(number).rename(tombstone := self._tombstone(number))
+            except OSError:  # it is absent, or the file system is too full even for that
+                _delete_file(self._path(number))
+            else:
+                sync_parent_directory(tombstone)
+                with open(os.open(tombstone, _OPEN_FLAGS), "rb") as file:
+                    os.ftruncate(file.fileno(), 0)
 
     def _remove_directory(self) -> None:
         with suppress(OSError):  # it has other files
@@ -256,6 +276,9 @@ class TemporarySideFiles(SideFileDirectory):
 
     def _remove_directory(self) -> None:
         return
+
+    def _discard(self, number: int) -> None:
+        self.delete_now(number)
 
     def _delete(self, number: int) -> None:
         if (descriptor := self._descriptors.pop(number, None)) is not None:

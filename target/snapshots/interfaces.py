@@ -43,7 +43,14 @@ class SideFileStore(Protocol):
     async def open(self, number: int) -> Volume: ...
 
     async def delete(self, number: int) -> None:
-        """Durably delete a file, which may be open or absent."""
+        """Durably delete a file, which may be open or absent, and what :meth:`discard` has left of it."""
+        ...
+
+    async def discard(self, number: int) -> None:
+        """Like :meth:`delete`, for a snapshot that the catalog still lists as valid.
+
+        After a crash, the store knows that this file was given up, and is not merely unavailable.
+        """
         ...
 
     async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:

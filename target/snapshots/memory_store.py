@@ -30,5 +30,8 @@ class MemorySideFiles:
     async def delete(self, number: int) -> None:
         self._files.pop(number, None)
 
+    async def discard(self, number: int) -> None:
+        await self.delete(number)
+
     async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
         return

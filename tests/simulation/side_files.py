@@ -67,6 +67,9 @@ class SimulatedSideFiles:
             self._storage.files.pop((self._volume, number), None)
             self._storage.disk.stepped()
 
+    async def discard(self, number: int) -> None:
+        await self.delete(number)
+
     async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
         self._storage.require_space()
 

@@ -53,6 +53,9 @@ class FakeSideFiles:
             raise MediumFailure("read-only file system")
         self.files.pop(number, None)
 
+    async def discard(self, number: int) -> None:
+        await self.delete(number)
+
     async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
         if self.is_full:
             raise SpaceExhausted("the disk is full")

@@ -16,6 +16,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, Sanitize
 from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.array.backends import is_stalled
 from target.array.snapshots.operations import create_snapshot
@@ -124,6 +125,26 @@ async def test_file_restored_after_a_crash_loses_its_snapshots_and_its_wwid(tmp_
         await array.crash()
     async with running(tmp_path, FILE) as array:
         assert array.units[0].identity.serial == wwid
+
+
+async def test_crash_during_an_invalidation_leaves_the_volume_online(tmp_path: Path, number: int) -> None:
+    async def fail_to_record(*_: object) -> None:
+        raise MediumFailure("the array stops before the catalog has the loss")
+
+    async with running(tmp_path) as array:
+        array.volumes["v"].filter.chain._record_loss = fail_to_record  # type: ignore[attr-defined]
+        await array.snapshots.invalidate("v", "no space")
+        assert [each.stat().st_size for each in (tmp_path / "v.img.snapshots").iterdir()] == [0]
+        await array.crash()
+    async with running(tmp_path) as array:
+        assert array.units[0].offline is None and list_states(array)[0].startswith("invalid")
+        assert not (tmp_path / "v.img.snapshots").exists()
+
+
+async def test_invalidation_leaves_no_file(tmp_path: Path, number: int) -> None:
+    async with running(tmp_path) as array:
+        await array.snapshots.invalidate("v", "no space")
+        assert not (tmp_path / "v.img.snapshots").exists()
 
 
 async def test_copy_that_replaces_the_open_file_is_not_stamped(tmp_path: Path) -> None:
