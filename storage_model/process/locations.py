@@ -1,9 +1,12 @@
 """The default state directory, and the names in a state directory that the array and the CLI share. [IO]"""
 
 import os
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from storage_model.errors import fix_for_file
 
 ADMIN_SOCKET = "admin.sock"
 """The Unix socket on which the array serves the HTTP API to local administrators."""
@@ -32,6 +35,23 @@ def default_witness_dir() -> Path:
     if os.environ.get("PAIRVOL_STATE_DIR"):
         return default_state_dir() / "witness"
     return default_state_dir().with_name("pairvol-witness")
+
+
+def is_confined() -> bool:
+    """Return True in the array's service, which reaches only the paths that root has granted to it."""
+    return "PAIRVOL_IS_CONFINED" in os.environ and os.geteuid() != 0
+
+
+def suggest_grant(path: str | Path, *, is_read_only: bool) -> str:
+    """Return the fix for a path that the array's service cannot reach."""
+    return f"run sudo pairvol path grant {'--read-only ' if is_read_only else ''}{shlex.quote(os.path.abspath(path))}"
+
+
+def fix_for_path(error: OSError, path: str | Path, *, is_read_only: bool = True) -> str:
+    """Like ``fix_for_file``, but in the array's service, a denied access needs a grant."""
+    if isinstance(error, PermissionError) and is_confined():
+        return suggest_grant(path, is_read_only=is_read_only)
+    return fix_for_file(error)
 
 
 def is_witness_dir(path: Path) -> bool:

@@ -6,7 +6,7 @@ Every error is a UserError that names the key and the file or variable, and neve
 import os
 import stat
 
-from storage_model.errors import UserError, fix_for_file
+from storage_model.errors import UserError
 from storage_model.options.secret import (
     MAX_SECRET_BYTES,
     MIN_SECRET_BYTES,
@@ -15,6 +15,7 @@ from storage_model.options.secret import (
     check_secret_file,
     make_secret,
 )
+from storage_model.process.locations import SYSTEM_STATE_DIR, fix_for_path
 
 _MAX_PRIVATE_KEY_BYTES = 64 << 10
 
@@ -49,13 +50,13 @@ def read_secret_file(source: SecretSource, limit: int) -> bytes:
                 path=path,
                 where=source.key_label,
                 acl=_read_acl(descriptor),
-                trusted_uids=(0, status.st_uid, os.geteuid()),
+                trusted_uids=(0, status.st_uid, os.geteuid(), *_find_service_uid()),
             )
             return os.read(descriptor, limit)
         finally:
             os.close(descriptor)
     except OSError as error:
-        raise UserError(f"{source.location}: {error.strerror}", fix=fix_for_file(error)) from None
+        raise UserError(f"{source.location}: {error.strerror}", fix=fix_for_path(error, path)) from None
 
 
 def check_private_key(path: str, where: str) -> None:
@@ -65,6 +66,14 @@ def check_private_key(path: str, where: str) -> None:
     """
     if b"ENCRYPTED" in read_secret_file(SecretSource(path, key_label=where), _MAX_PRIVATE_KEY_BYTES):
         raise UserError(f"{where}: {path} has a passphrase", fix="remove it with openssl pkey")
+
+
+def _find_service_uid() -> list[int]:
+    """Return the ID of the user of the array's service, if any. Root grants it the secrets of a hand-written file."""
+    try:
+        return [SYSTEM_STATE_DIR.stat().st_uid]
+    except OSError:
+        return []
 
 
 def _read_acl(descriptor: int) -> bytes:

@@ -50,11 +50,13 @@ class ApiClient:
     connect: Callable[[], Awaitable[Streams]]
     timeout_seconds: float
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
+    state_dir: Path | None = None
+    """The directory of the admin socket, or None over TLS."""
 
     @staticmethod
     def on_admin_socket(state_dir: str | Path, timeout_seconds: float) -> "ApiClient":
         path = Path(state_dir, ADMIN_SOCKET)
-        return ApiClient(str(path), partial(_connect_to_socket, path), timeout_seconds)
+        return ApiClient(str(path), partial(_connect_to_socket, path), timeout_seconds, state_dir=path.parent)
 
     @staticmethod
     def over_tls(address: Address, fingerprint: bytes, token: str, timeout_seconds: float) -> "ApiClient":

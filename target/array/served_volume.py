@@ -53,6 +53,7 @@ from target.snapshots.interfaces import SideFileStore
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import VolumeReservationStore
 from target.volumes.block_device import is_missing_device
+from target.volumes.companion_files import is_placeholder
 from target.volumes.file_volume import FileVolume
 from target.volumes.path_errors import StoreMissing
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
@@ -498,7 +499,11 @@ def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: 
     the file again.
     """
     rebuild = f"rebuild it from {array.site_names.peer} with the volume move command that pairvol health shows"
-    if not path.exists() and not is_missing_device(path):
+    try:
+        is_missing = is_placeholder(path) or not (path.exists() or is_missing_device(path))
+    except PermissionError:  # opening the file reports it
+        return
+    if is_missing:
         raise StoreMissing(
             f"volume file {path} is missing; it holds this site's replica of pair {pair.name}",
             fix=f"restore it, or mount its file system. If it is lost, {rebuild}",

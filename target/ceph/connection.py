@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
+from storage_model.process.locations import is_confined
 from storage_model.volume import MediumFailure, VolumeError
 from target.volumes.network_volume import ServerLost, error_from_errno
 from target.volumes.system_modules import import_system_module
@@ -68,13 +69,13 @@ class CephConnection:
         pool, *namespace, _ = self.name.spec.split("/")
         conf = self.name.conf or os.environ.get("CEPH_CONF", "/etc/ceph/ceph.conf")
         settings = {**REQUIRED_SETTINGS, **_PREFERRED_SETTINGS, **(overrides or {})}
-        with self._translate_errors(
-            dict.fromkeys((errno.ENOENT, errno.EINVAL, errno.EACCES), f"{conf} cannot be read")
-        ):
+        grant = "; if it exists, run sudo pairvol path grant --read-only " if is_confined() else ""
+        unreadable = f"{conf} cannot be read{grant and grant + conf}"
+        with self._translate_errors(dict.fromkeys((errno.ENOENT, errno.EINVAL, errno.EACCES), unreadable)):
             self._cluster = self._rados.Rados(name=self._user, conffile=self.name.conf or "", conf=settings)
         self._exit_stack.callback(self._cluster.shutdown)
         causes = {
-            errno.ENOENT: f"{conf} names no monitor, or no keyring for {self._user}",
+            errno.ENOENT: f"{conf} names no monitor, or no keyring for {self._user}{grant and grant + 'KEYRING'}",
             **dict.fromkeys((errno.EPERM, errno.EACCES), f"Ceph does not accept the key of {self._user}"),
             errno.EIO: f"librados cannot parse the keyring of {self._user}; if the key is of type aes256k"
             " (60 characters), upgrade librados or use a key of type aes (40 characters)",

@@ -5,7 +5,7 @@ import asyncio
 import json
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import AbstractAsyncContextManager, closing, nullcontext
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Generic, TypeVar
 
@@ -13,6 +13,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
 from storage_model.management.plan import Plan
+from storage_model.process.locations import SYSTEM_STATE_DIR
 from storage_model.protocol.management import JsonObject
 from target.api.client import ApiClient, CannotConnect, decode_result
 from target.cli.arguments import UsageError
@@ -140,8 +141,9 @@ class Call(Generic[RequestT, ResultT]):
 
     async def run(self, api: ApiClient, args: argparse.Namespace) -> int:
         try:  # progress goes to standard error, so that standard output has only the result
-            with closing(ProgressView()) as view:
-                reply = await api.run(self.spec.name, args.request, view.show)
+            async with self._grant_paths(api, args.request):
+                with closing(ProgressView()) as view:
+                    reply = await api.run(self.spec.name, args.request, view.show)
         except asyncio.CancelledError:  # Ctrl-C
             print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
             raise
@@ -152,6 +154,14 @@ class Call(Generic[RequestT, ResultT]):
         if self.follow is not None:
             await self.follow(api, args, result)
         return self.exit_status(result)
+
+    def _grant_paths(self, api: ApiClient, request: JsonObject) -> AbstractAsyncContextManager[None]:
+        """Return the context in which the array's service can reach the paths that ``request`` names."""
+        if self.spec.is_read_only or api.state_dir is None or api.state_dir.name != SYSTEM_STATE_DIR.name:
+            return nullcontext()
+        from target.cli.paths.commands import grant_paths  # slow to import
+
+        return grant_paths(api.state_dir, self.spec.name, request)
 
 
 def choosing_command(

@@ -24,6 +24,7 @@ class Service:
     name: str
     has_state: bool = True
     """False if the service needs neither the directory nor a permanent user."""
+    helper_units: tuple[str, ...] = ()
 
     @property
     def state_dir(self) -> Path:
@@ -51,15 +52,20 @@ class Service:
                     fix=f"run sudo scripts/install in the source directory, and then use {INSTALLED_COMMAND}",
                 )
 
+    def create_user(self) -> None:
+        """Create the user of the service, unless it exists. Raises UserError."""
+        _run("systemd-sysusers", "--inline", f'u {self.name} - "{self.name}.service" {self.state_dir}')
+
     def start(self, *, should_restart: bool = False) -> None:
         """Install, enable and start the unit, and wait until it is ready. Raises UserError.
 
         A running service continues, unless ``should_restart``.
         """
         unit = f"{self.name}.service"
-        install_file(INSTALLED_UNITS / unit, _render(UNITS / unit))
+        for each in (unit, *self.helper_units):
+            install_file(INSTALLED_UNITS / each, _render(UNITS / each))
         if self.has_state:
-            _run("systemd-sysusers", "--inline", f'u {self.name} - "{unit}" {self.state_dir}')
+            self.create_user()
         _run("systemctl", "enable", "--quiet", unit)  # this also reloads the units
         try:
             _run("systemctl", "restart" if should_restart else "start", unit)
@@ -72,7 +78,7 @@ class Service:
             ) from None
 
 
-ARRAY_SERVICE = Service("pairvol")
+ARRAY_SERVICE = Service("pairvol", helper_units=("pairvol-paths.path", "pairvol-paths.service"))
 WITNESS_SERVICE = Service("pairvol-witness")
 SHIM_SERVICE = Service("pairvol-shim", has_state=False)
 

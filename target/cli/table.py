@@ -24,6 +24,7 @@ _MODULES = {
     "witness": "witness",
     "token": "token",
     "config": "config",
+    "path": "path",
     "fault": "fault",
     "job": "job",
     "cci": "cci.table",
@@ -41,6 +42,7 @@ NOUNS = {
     "witness": "run the witness, or change the one that the sites use",
     "token": "give other machines access to the API",
     "config": "show, check and reload the configuration",
+    "path": "show and change the files and devices that the array's service can reach",
     "job": "list and cancel running commands and other long work",
     "cci": "control pairs with the commands, tables and exit statuses of Hitachi's CCI",
 }

@@ -20,6 +20,7 @@ from storage_model.snapshot import SnapshotRecord, SnapshotState, compute_reserv
 from storage_model.volume import MediumFailure, SpaceExhausted, Volume, VolumeError
 from target.runtime.worker_threads import WorkerThreads
 from target.snapshots.side_file import bitmap_bytes
+from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import access_store
@@ -45,7 +46,7 @@ class SnapshotsUnavailable(UserError):
 
 def directory_beside(volume: Path) -> Path:
     """Return the directory for the side files of a volume file."""
-    return Path(f"{os.path.realpath(volume)}.snapshots")
+    return Path(f"{os.path.realpath(volume)}{SIDE_DIRECTORY_SUFFIX}")
 
 
 def check_has_no_side_files(name: str, volume: Path) -> None:

@@ -8,10 +8,12 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.process.locations import is_confined
 from storage_model.volume import VolumeError
 from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore, ServedFile
 from target.volumes.block_device import device_volume_id, is_block_device, is_missing_device
+from target.volumes.companion_files import is_placeholder
 from target.volumes.path_errors import StoreMissing
 from target.volumes.store_access import StoreUnresponsive, access_store
 from target.volumes.volume_identity import format_reset_id_command, read_volume_id
@@ -37,6 +39,8 @@ class ServedFiles:
         path = self._base / volume.file
         try:
             size = path.stat().st_size
+            if is_placeholder(path):
+                raise FileNotFoundError
         except FileNotFoundError:
             name = self._stored_path(volume.file)
             served = self._served.get(name)
@@ -92,6 +96,8 @@ class ServedFiles:
         path = self._base / volume.file
 
         def read_id() -> str | None:
+            if is_confined() and not os.access(path, os.R_OK if volume.write_protected else os.R_OK | os.W_OK):
+                return None  # it has not been granted yet
             return device_volume_id(path.stat().st_rdev) if is_block_device(path) else read_volume_id(path)
 
         try:

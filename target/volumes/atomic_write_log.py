@@ -15,9 +15,9 @@ from zlib import crc32
 from storage_model.errors import UserError, fix_for_file
 from storage_model.volume import Buffer
 from target.runtime.worker_threads import WorkerThreads
+from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_system import sync_parent_directory, write_durably
 
-_SUFFIX = ".atomic-write"
 _MAGIC = b"PVATOMIC"
 _HEADER = Struct(">8sQII")  # magic, volume offset, data length, CRC-32 of offset, length and data
 _OFFSET_AND_LENGTH = Struct(">QI")
@@ -29,7 +29,12 @@ def log_path(volume: Path) -> Path:
 
     Symbolic links are resolved, because a log that is missed once and replayed later would undo newer writes.
     """
-    return Path(f"{volume.resolve()}{_SUFFIX}")
+    return Path(f"{volume.resolve()}{ATOMIC_LOG_SUFFIX}")
+
+
+def _second_log_path(real_volume: Path) -> Path:
+    """Return the path of the log for an array that cannot create files beside the volume."""
+    return Path(f"{real_volume}{SIDE_DIRECTORY_SUFFIX}", f"log{ATOMIC_LOG_SUFFIX}")
 
 
 class AtomicWriteLog:
@@ -39,7 +44,8 @@ class AtomicWriteLog:
     """
 
     def __init__(self, volume: Path, disk_id: int) -> None:
-        self._path = Path(f"{volume}{_SUFFIX}")
+        self._paths = Path(f"{volume}{ATOMIC_LOG_SUFFIX}"), _second_log_path(volume)
+        self._path = self._paths[0]
         self._descriptor = -1
         self.thread = WorkerThreads(1, "disk", disk_id)
 
@@ -49,6 +55,8 @@ class AtomicWriteLog:
         os.posix_fallocate(volume, offset_bytes, len(data))  # detect ENOSPC before modifying any data
         if self._descriptor < 0:
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+            can_create_beside = os.access(self._paths[0].parent, os.W_OK, effective_ids=True)
+            self._path = self._paths[0 if can_create_beside else 1]
             self._descriptor = os.open(self._path, flags, 0o600)
             sync_parent_directory(self._path)
         try:
@@ -91,7 +99,12 @@ def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: 
 
     ``volume`` is the open, locked descriptor. Raises UserError with the volume's path.
     """
-    log = log_path(path)
+    _replay(volume, path, log_path(path), size_bytes, read_only=read_only)
+    if os.path.exists(second := _second_log_path(path.resolve())):
+        _replay(volume, path, second, size_bytes, read_only=read_only)
+
+
+def _replay(volume: int, path: Path, log: Path, size_bytes: int, *, read_only: bool) -> None:
     try:
         with log.open("rb") as file:
             header = file.read(_HEADER.size)

@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
 
-from storage_model.errors import UserError, fix_for_file
+from storage_model.errors import UserError
 from storage_model.management.events import make_printable
+from storage_model.process.locations import fix_for_path, is_confined
 from target.volumes.file_opening import IMPORTED_CONTAINERS, check_no_other_writer, identify_container
 
 _HEADER_BYTES = 16384  # includes the descriptor that a sparse VMDK embeds
@@ -44,7 +45,7 @@ class DiskImage:
         except BlockingIOError:
             raise UserError(f"--from {path}: it is in use", fix="copy a volume with pairvol snapshot export") from None
         except OSError as error:
-            raise UserError(f"--from {path}: {error.strerror}", fix=fix_for_file(error)) from None
+            raise UserError(f"--from {path}: {error.strerror}", fix=fix_for_path(error, path)) from None
         if not header:
             raise UserError(f"--from {path}: it is empty", fix="name a raw, qcow2 or VMDK image")
         if (container := identify_container(header, f"--from {path}")) is None:
@@ -89,7 +90,10 @@ class DiskImage:
         if status:
             message = re.search(r"qemu-img: .*", output)
             problem = make_printable(message[0]) if message else f"qemu-img has ended with status {status}"
-            raise UserError(f"--from {self.path}: {problem}", fix="check the image and the free space")
+            fix = "check the image and the free space"
+            if self.has_references and is_confined():
+                fix += ", and run sudo pairvol path grant --read-only FILE for each file that the image names"
+            raise UserError(f"--from {self.path}: {problem}", fix=fix)
         return output
 
 

@@ -14,10 +14,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from storage_model.errors import UserError, fix_for_file
+from storage_model.errors import UserError
 from storage_model.options.secret import SecretSource
+from storage_model.process.locations import fix_for_path
 from storage_model.process.secret_files import read_secret_file
 from storage_model.volume import AtomicVolume, Buffer, Extent, MediumFailure, Volume
+from target.volumes.companion_files import KEY_SUFFIX
 from target.volumes.file_system import sync_parent_directory
 
 KEY_BYTES = 64
@@ -84,7 +86,8 @@ class KeyFile:
                 _create_key_file(path)
             key = read_secret_file(SecretSource(str(path), key_label="key file", separator=" "), _MAX_KEY_FILE_BYTES)
         except OSError as error:
-            raise UserError(f"key file {path}: {error.strerror}", fix=fix_for_file(error)) from None
+            fix = fix_for_path(error, path.parent, is_read_only=False)
+            raise UserError(f"key file {path}: {error.strerror}", fix=fix) from None
         if len(key) != KEY_BYTES:
             raise UserError(
                 f"key file {path}: it has {len(key)} bytes, not {KEY_BYTES}",
@@ -125,7 +128,7 @@ def check_has_no_key(volume: Path) -> None:
 
 
 def key_path(volume: Path) -> Path:
-    return volume.with_name(volume.name + ".key")
+    return volume.with_name(volume.name + KEY_SUFFIX)
 
 
 def _create_key_file(path: Path) -> None:

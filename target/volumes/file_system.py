@@ -209,7 +209,12 @@ def sync_parent_directory(path: Path) -> None:
 
     Blocks; raises OSError.
     """
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except PermissionError:
+        if os.access(path.parent, os.W_OK, effective_ids=True):
+            raise
+        return  # this process cannot have changed the directory, and root syncs the files that it creates there
     try:
         os.fsync(directory)
     finally:

@@ -9,13 +9,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from storage_model.errors import UserError
+from storage_model.process.locations import is_confined, suggest_grant
 from target.volumes.block_device import is_block_device, is_missing_device
 
 _EDIT_UNIT = "with systemctl edit pairvol, and restart it"
 
 
 class StoreMissing(UserError):
-    """Nothing is at the path of a store. A device or a mount may still appear there."""
+    """Nothing is at the path of a store. A device or a mount may still appear there.
+
+    The same holds for a store that has not been granted, because udev grants a device shortly after it has appeared.
+    """
 
 
 class _Mount(NamedTuple):
@@ -27,7 +31,8 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
     """Return the error for the errno ``number``, with which ``path`` could not be opened or created. Blocks."""
     is_device = is_block_device(path) or is_missing_device(path)
     subject = f"{'block device' if is_device else 'volume file'} {path}"
-    if number in (errno.ENOENT, errno.EACCES, errno.EROFS) and (obstacle := _find_sandbox_obstacle(path)):
+    may_be_sandboxed = number in (errno.ENOENT, errno.EACCES, errno.EROFS)
+    if may_be_sandboxed and (obstacle := _find_sandbox_obstacle(path, is_read_only=is_read_only)):
         return obstacle.within(subject)
     match number:
         case errno.ENOENT | errno.ENXIO if is_device:
@@ -49,6 +54,9 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
         case errno.EPERM if is_device:
             fix = f"add DeviceAllow={path} {_EDIT_UNIT}; in a container, pass it with --device"
             return UserError(f"{subject}: the device policy of the array's unit or container denies it", fix=fix)
+        case errno.EACCES if is_confined():
+            fix = suggest_grant(path, is_read_only=is_read_only)
+            return StoreMissing(f"{subject}: it has not been granted to the array's service", fix=fix)
         case errno.EACCES:
             return _explain_permissions(path, is_read_only=is_read_only).within(subject)
     return UserError(f"{subject}: {os.strerror(number or errno.EIO)}", fix="choose a regular file or a block device")
@@ -79,7 +87,7 @@ def _explain_permissions(path: Path, *, is_read_only: bool) -> UserError:
     return UserError(f"it is read-only for the array's {user}", fix=f"{fix}, or make the volume write-protected")
 
 
-def _find_sandbox_obstacle(path: Path) -> UserError | None:
+def _find_sandbox_obstacle(path: Path, *, is_read_only: bool) -> UserError | None:
     """Return an error if ``path`` is on another mount for this process than for PID 1, as in a unit's sandbox."""
     real = Path(os.path.realpath(path))
     own, system = _find_mount("self", real), _find_mount("1", real)
@@ -88,7 +96,7 @@ def _find_sandbox_obstacle(path: Path) -> UserError | None:
     if own.device != system.device:
         fix = f"choose another path, or turn off ProtectHome=, PrivateDevices= or InaccessiblePaths= {_EDIT_UNIT}"
         return UserError(f"the array's systemd unit hides {real.parent}", fix=fix)
-    if own.is_read_only and not system.is_read_only:
+    if own.is_read_only and not (system.is_read_only or is_read_only):
         fix = f"choose another directory, such as /srv, or add ReadWritePaths={real.parent} {_EDIT_UNIT}"
         return UserError(f"the array's systemd unit makes {real.parent} read-only", fix=fix)
     return None

@@ -163,14 +163,22 @@ def _format_result(result: JsonObject) -> Iterator[str]:
         yield f"  {command} SITE --address IP {result['token']}"
 
 
+def _run_with_grants(args: argparse.Namespace, *, is_service: bool) -> JsonObject:
+    """Run the command, and grant the paths that it names if the site is that of the service."""
+    from target.cli.paths.commands import granted_for_setup  # slow to import; other site commands do not need these
+    from target.management.setup.command_line import run_command
+
+    with granted_for_setup(Path(args.state_dir or default_state_dir()), vars(args), is_new=is_service):
+        return run_command(args)
+
+
 def run_setup(args: argparse.Namespace) -> int:
     """Run ``init``, ``join`` or ``site token``."""
-    from target.management.setup.command_line import run_command  # slow to import; other site commands do not need it
-
     check_store_arguments(args)
     if is_service := getattr(args, "systemd", False):
         ARRAY_SERVICE.check(args.state_dir or default_state_dir())
-    result = run_command(args)
+        ARRAY_SERVICE.create_user()
+    result = _run_with_grants(args, is_service=is_service)
     if is_service:
         ARRAY_SERVICE.start()
         result["is_changed"] |= not result["is_running"]

@@ -40,6 +40,7 @@ from target.management.reconcile.stores import (
     store_exists,
 )
 from target.replication.control.control import PairControl
+from target.volumes.companion_files import is_taken
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
@@ -336,7 +337,7 @@ def _probe_new_file(path: Path, settings: VolumeSettings, is_read_only: bool) ->
     volume_id, _ = probe_file(
         path, size_bytes, settings.block, read_only=is_read_only, thin=settings.is_thin, is_served=False
     )
-    if not os.path.lexists(path):
+    if not is_taken(path):
         _check_file_size(path.parent, size_bytes)
     return volume_id
 

@@ -20,6 +20,7 @@ from target.configuration.site_record import DefaultStore, Store
 from target.replication.resync.data_scan import has_data
 from target.volumes.atomic_write_log import log_path
 from target.volumes.block_device import is_block_device
+from target.volumes.companion_files import delete_volume_file, is_taken
 from target.volumes.encrypted_volume import key_path
 from target.volumes.file_opening import file_size, open_descriptor
 from target.volumes.file_volume import FileVolume
@@ -70,7 +71,7 @@ async def choose_unused_store(
 
 async def store_exists(store: Store) -> bool:
     if store.file is not None:
-        return await access_store(Path(store.file), partial(os.path.lexists, store.file))
+        return await access_store(Path(store.file), partial(is_taken, Path(store.file)))
     return store.rbd is None or await asyncio.to_thread(open_pool(store).has_image)
 
 
@@ -108,6 +109,6 @@ async def delete_file(path: Path) -> None:
     def delete() -> None:
         for each in (sidecar_path(path), log_path(path), path):
             with suppress(OSError):
-                each.unlink()
+                delete_volume_file(each)
 
     await access_store(path, delete, CHANGE_TIMEOUT_SECONDS)

@@ -4,8 +4,9 @@ import os
 import re
 import tempfile
 
-from storage_model.errors import UserError, fix_for_file
+from storage_model.errors import UserError
 from storage_model.management.configuration import POOL_PREFIX
+from storage_model.process.locations import fix_for_path
 from target.configuration.site_record import DefaultStore, Store
 from target.management.reconcile.stores import open_pool
 
@@ -38,4 +39,5 @@ def check_default_store(store: DefaultStore) -> None:
     try:
         tempfile.TemporaryFile(dir=store.directory).close()
     except OSError as error:
-        raise UserError(f"--store {store.directory}: {error.strerror}", fix=fix_for_file(error)) from None
+        fix = fix_for_path(error, store.directory, is_read_only=False)
+        raise UserError(f"--store {store.directory}: {error.strerror}", fix=fix) from None

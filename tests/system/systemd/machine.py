@@ -90,6 +90,12 @@ class Machine:
     def write(self, path: str, text: str, mode: str = "644") -> None:
         self.run(f"cat >/tmp/new; install -D -m {mode} /tmp/new {path}; rm /tmp/new", text)
 
+    def run_udev_rules(self, link: str) -> None:
+        """Run the programs of pairvol's rules for a new device with this link in /dev. A container has no udev."""
+        rules = self.attempt("cat /etc/udev/rules.d/99-pairvol.rules").stdout
+        for command in re.findall(rf'SYMLINK=="{re.escape(link)}", RUN\+="(.+)"', rules):
+            self.run(command)
+
     def show(self, unit: str, name: str) -> str:
         """Return a property of a unit."""
         return self.run(f"systemctl show --value --property={name} {unit}")

@@ -21,7 +21,6 @@ from target.cli.systemd import UNITS
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from tests.support.loop_device import AttachLoop
-from tests.support.pages import page
 from tests.support.pair_of_arrays import write_cdb
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import GOOD, RESERVE_6
@@ -192,6 +191,7 @@ def add_device(machine: Machine, device: Path, name: str) -> None:
         f"rm -f /dev/sd?; mknod -m 660 /dev/{name} b {os.major(number)} {os.minor(number)}; chgrp disk /dev/{name};"
         f"mkdir -p /dev/disk/by-id; ln -sf ../../{name} /dev/disk/by-id/wwn-0x5000"
     )
+    machine.run_udev_rules("disk/by-id/wwn-0x5000")
 
 
 def add_volume(machine: Machine, path: str) -> None:
@@ -208,6 +208,9 @@ async def test_volume_in_any_directory_survives_a_restart_with_its_snapshot(
     await assert_data(port, write=True)
     machine.run(f"pairvol snapshot create data one; systemctl restart {ARRAY}; pairvol health")
     await assert_data(port)
+    async with logged_in(port) as session:
+        write_atomic = bytes.fromhex("9c00 0000000000001000 0000 0001 0000")
+        assert (await session.execute(0, write_atomic, bytes(512))).status == 0
     assert (machine.root / path[1:]).read_bytes().startswith(DATA)
 
 
@@ -232,29 +235,167 @@ async def test_disk_that_appears_after_the_start_is_served(
     machine.run(f"systemctl stop {ARRAY}; umount /mnt || true")
 
 
-async def test_unreachable_volume_path_is_refused_with_its_cause(
+async def test_device_is_granted_again_when_its_node_has_been_recreated(
     machine: Machine, port: int, attach_loop: AttachLoop
 ) -> None:
+    add_device(machine, attach_loop(), "sdb")
+    machine.run(init_command(port))
+    add_volume(machine, "/dev/sdb")
+    await assert_data(port, write=True)
+    machine.run(f"systemctl stop {ARRAY}; mknod -m 600 /dev/new b $(stat -c '%Hr %Lr' /dev/sdb); mv /dev/new /dev/sdb")
+    assert not can_reach(machine, "/dev/sdb")
+    machine.run(f"systemctl start {ARRAY}")
+    await assert_data(port)
+
+
+def test_unreachable_volume_path_is_refused_with_its_cause(machine: Machine, port: int) -> None:
     def check(path: str, expected: str) -> None:
         assert expected in refusal(machine, f"sudo pairvol volume add data 4M --file {path}")
 
     machine.run(f"{init_command(port)}; mkdir -p /media/cd; mount -t tmpfs -o ro tmpfs /media/cd")
-    add_device(machine, attach_loop(), "sdb")
     check("/usr/local/x.img", "unit makes /usr/local read-only; choose another directory")
     check("/media/cd/x.img", "read-only file system; mount it read-write")
     check("/srv/none/x.img", "no such directory; create or mount /srv/none")
     check("/dev/sdz", "no such device")
-    (confinement,) = (each.text for each in page("target/docs/installation.md").blocks if each.language == "ini")
-    add_drop_in(machine, ARRAY, confinement)
-    machine.run(f"systemctl restart {ARRAY}; pairvol volume add inside 1M; pairvol snapshot create inside one")
-    check("/srv/x.img", "unit makes /srv read-only")
-    check(f"/home/{USER}/x.img", f"unit hides /home/{USER}")
-    check("/dev/sdb", "unit hides /dev")
-    add_drop_in(machine, ARRAY, "[Service]\nAmbientCapabilities=\n")
+    check("/srv", "not a regular file")
+    check("/dev/null", "not a regular file")
+    assert list_grants(machine) == [] and machine.run("find /usr/local -name 'x.img*'") == ""
+
+
+def list_grants(machine: Machine) -> list[str]:
+    return [each["path"] for each in json.loads(machine.run("pairvol path list --json"))["paths"]]
+
+
+def can_reach(machine: Machine, path: str, flags: str = "O_RDONLY") -> bool:
+    """Return whether the array's user can open ``path``."""
+    script = f"python3 -c 'import os; os.open(\"{path}\", os.{flags}, 0o600)'"
+    result = machine.attempt(f"cd /; runuser -u pairvol -- {script}")
+    assert result.returncode == 0 or "PermissionError" in result.stderr, result.stderr
+    return result.returncode == 0
+
+
+AS_ARRAY = "sudo -u pairvol PAIRVOL_STATE_DIR=/var/lib/pairvol"
+
+
+def test_array_reaches_only_granted_paths_and_names_the_command_for_others(
+    machine: Machine, port: int, attach_loop: AttachLoop
+) -> None:
+    private = f"/home/{USER}/private.img"
+    machine.run(f"{init_command(port)}; truncate -s 4M {private}; chown {USER} {private}; chmod 600 {private}")
+    add_device(machine, attach_loop(), "sdb")
+    status = machine.run(f"cat /proc/{machine.show(ARRAY, 'MainPID')}/status")
+    assert set(re.findall(r"Cap(?:Prm|Eff|Bnd|Amb):\t(\w+)", status)) == {f"{1 << 28:016x}"}  # CAP_LEASE
+    for number, (options, grant) in enumerate(
+        [
+            ("--from /etc/shadow", "--read-only /etc/shadow"),
+            ("--file /etc/shadow --write-protected", "--read-only /etc/shadow"),
+            (f"--file {private}", private),
+            ("--file /dev/sdb", "/dev/disk/by-id/wwn-0x5000"),
+            ("4M --file /srv/wanted.img", "/srv/wanted.img"),
+        ]
+    ):
+        command = f"{AS_ARRAY} pairvol volume add v{number} {options}"
+        assert refusal(machine, command).endswith(f"run sudo pairvol path grant {grant}\n")
+        if "shadow" not in grant:
+            machine.run(f"sudo pairvol path grant {grant}; {command}", user=USER)
+    assert "needs root" in refusal(machine, f"{AS_ARRAY} pairvol path grant /etc/shadow")
+    assert not can_reach(machine, "/etc/pairvol/paths.json", "O_WRONLY")
+    assert not can_reach(machine, "/srv/other.img", "O_CREAT")
+    assert not can_reach(machine, f"/home/{USER}")
+
+
+async def test_grant_ends_with_a_dry_run_a_refusal_or_the_volume(
+    machine: Machine, port: int, attach_loop: AttachLoop
+) -> None:
+    machine.run(f"{init_command(port)}; mkdir -m 700 /srv/g; umask 077; head -c 4M /dev/urandom >/srv/g/old.img")
+    add_device(machine, attach_loop(), "sdb")
+    describe = "ls -ld /srv/g/* /dev/sdb; ls -ld /srv/g | cut -c-11"
+    before = machine.run(describe)
+    for path in ("/srv/g/new.img", "/srv/g/old.img", "/dev/sdb"):
+        machine.run(f"pairvol volume add data 4M --file {path} --dry-run")
+        refusal(machine, f"sudo pairvol volume add data 4M --file {path} --block 7")
+    assert (list_grants(machine), machine.run(describe)) == ([], before)
+
+    machine.run("for each in new old; do pairvol volume add $each 4M --file /srv/g/$each.img; done")
+    machine.run("pairvol volume add device --file /dev/sdb; pairvol volume remove new --erase --force")
+    assert can_reach(machine, "/srv/g/old.img", "O_RDWR") and can_reach(machine, "/dev/sdb", "O_RDWR")
+    machine.run("pairvol volume remove old --force")
+    assert not can_reach(machine, "/srv/g/old.img")
+    assert machine.run("ls /srv/g") == "old.img"
+    machine.run(f"{AS_ARRAY} pairvol volume remove device --force")  # as from the other site, without root
+    await wait_until(lambda: not list_grants(machine), within=TIMEOUT_SECONDS, what="the revocation")
+    assert not can_reach(machine, "/dev/sdb")
+
+
+def test_array_cannot_extend_a_grant(machine: Machine, port: int) -> None:
+    machine.run(f"mkdir /srv/store; {init_command(port)} --store /srv/store; pairvol volume add inside 1M")
+    machine.run("truncate -s 1M /srv/store/data.img; pairvol volume add data --file /srv/store/data.img")
+    machine.run("pairvol snapshot create inside one; test -f /srv/store/inside.img")
+    machine.run(f"{AS_ARRAY} sh -c 'cd /srv/store; ln -sf /etc/shadow data.img; ln -s /etc/shadow new.img'")
+    assert "symbolic link" in refusal(machine, "sudo pairvol volume add new --file /srv/store/new.img")
+    machine.run("sed -i s,/srv/store/inside.img,/etc/gshadow, /var/lib/pairvol/secrets/site.json")
+    machine.attempt(f"systemctl restart {ARRAY}")
+    assert not can_reach(machine, "/etc/shadow") and not can_reach(machine, "/etc/gshadow")
+
+
+async def test_hand_written_file_grants_its_paths_at_the_start_and_at_a_reload(machine: Machine, port: int) -> None:
+    rule = CHAP_RULE.replace("$CREDENTIALS_DIRECTORY/chap", "secrets/chap")
+    first = f'{VOLUME}file = "/root/hand.img"\n'
+    second = VOLUME.replace("data", "more") + 'file = "/srv/more.img"\n'
+    configure(machine, port, first + rule)
+    machine.write("/etc/pairvol/secrets/chap", SECRET, "600")
+    machine.run(f"chmod -R go= /etc/pairvol; systemctl start {ARRAY}")
+    await assert_data(port, CHAP, write=True)
+    configure(machine, port, first + second + rule)
+    machine.write("/etc/pairvol/secrets/chap", SECRET, "600")  # a new inode
+    machine.run(f"systemctl reload {ARRAY}; pairvol snapshot create data one -a /var/lib/pairvol")
+    assert can_reach(machine, "/srv/more.img", "O_RDWR")
+    configure(machine, port, first + rule)
+    machine.run("sudo pairvol config reload -a /var/lib/pairvol", user=USER)
+    assert not can_reach(machine, "/srv/more.img")
     machine.run(f"systemctl restart {ARRAY}")
-    check("/srv/x.img", "/srv is read-only for the array's user pairvol")
-    check(f"/home/{USER}/x.img", f"user pairvol may not enter /home/{USER}")
-    check("/dev/sdb", "user pairvol may not read it")
+    await assert_data(port, CHAP)
+
+
+async def test_replica_moves_to_a_granted_file_and_loses_the_old_one(
+    machine: Machine, port: int, tmp_path: Path
+) -> None:
+    token = json.loads(machine.run(f"{init_command(port)} --json"))["token"]
+    paris = ManagedSite(tmp_path, "paris")
+    await paris.join(token)
+    await paris.start()
+    try:
+        await wait_until(lambda: machine.attempt("pairvol health").returncode == 0, within=TIMEOUT_SECONDS)
+        machine.run("pairvol volume add data 4M --lun 0 --file /srv/first.img --active-passive")
+        machine.run(f"pairvol host add {HOST} --no-chap --volume data")
+        await assert_data(port, write=True)
+        machine.run("pairvol volume move data --site berlin --file /root/second.img --force")
+        assert list_grants(machine) == ["/root/second.img"] and not can_reach(machine, "/srv/first.img")
+        assert (machine.root / "root/second.img").read_bytes().startswith(DATA)
+        await paris.manage("volume remove", name="data", force=True)
+        await wait_until(lambda: not list_grants(machine), within=TIMEOUT_SECONDS, what="the revocation")
+    finally:
+        await paris.kill()
+
+
+async def test_image_is_granted_only_for_its_import(machine: Machine, port: int) -> None:
+    """The machine has no qemu-img, so a script that copies raw images stands in for it."""
+    program = [
+        "#!/bin/sh",
+        "for last; do source=$target; target=$last; done",
+        "grep CapEff /proc/self/status >/var/tmp/qemu-img",
+        '[ $1 != measure ] || exec stat -c "required size: %s" $target',
+        "exec dd if=$source of=$target conv=notrunc",
+    ]
+    machine.write("/usr/local/bin/qemu-img", "\n".join(program), "755")
+    image = f"/home/{USER}/image.raw"
+    (machine.root / image[1:]).write_bytes(DATA)
+    machine.run(f"chmod 600 {image}; {init_command(port)}")
+    machine.run("sudo pairvol volume add data --lun 0 --from image.raw --file /srv/imported.img", user=USER)
+    machine.run(f"pairvol host add {HOST} --no-chap --volume data; pairvol volume add copy --from {image}")
+    await assert_data(port)
+    assert not int(machine.run("cut -f2 /var/tmp/qemu-img"), 16) & 1 << 1  # CAP_DAC_OVERRIDE
+    assert list_grants(machine) == ["/srv/imported.img"] and not can_reach(machine, image)
 
 
 async def test_accepted_reload_is_in_force_when_systemctl_returns(machine: Machine, port: int) -> None:

@@ -195,6 +195,7 @@ async def check_late_disks(reader: Reader, host: Host, device: Path) -> None:
 
     def attach_disks() -> None:
         berlin.run(f"mkdir /dev/vg0; mknod -m 600 /dev/vg0/late b 7 {device.name.removeprefix('loop')}")
+        berlin.run_udev_rules("vg0/late")
         paris.run("mkdir -p /disk; mount --bind /disk /srv")
 
     attach_disks()

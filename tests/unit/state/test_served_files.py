@@ -9,6 +9,7 @@ from storage_model.errors import UserError
 from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore, ServedFile
 from target.state.served_files import ServedFiles
+from target.volumes.companion_files import mark_as_placeholder
 
 MIB = 1 << 20
 STORES = {"v": ServedFile(True, "a" * 32, MIB)}
@@ -42,6 +43,17 @@ async def test_removed_file_is_recreated_only_if_its_volume_was_removed(store: M
     with pytest.raises(UserError, match=r"v\.img is missing.* touch "):
         files.check_file(volume("./v.img"), [])
     await files.record([], {})
+    files.check_file(volume("v.img"), [])
+
+
+async def test_placeholder_counts_as_missing_until_it_is_touched(store: MetadataStore, tmp_path: Path) -> None:
+    files = ServedFiles(store, tmp_path)
+    await files.record([volume("v.img")], STORES)
+    (path := tmp_path / "v.img").touch()
+    mark_as_placeholder(path)
+    with pytest.raises(UserError, match="is its file system mounted"):
+        files.check_file(volume("v.img"), [])
+    path.touch()
     files.check_file(volume("v.img"), [])
 
 

@@ -132,6 +132,17 @@ async def test_torn_write_is_replayed_on_open(path, monkeypatch):
     assert await contents(path) == image_with(NEW)
 
 
+async def test_log_of_a_volume_in_a_read_only_directory_is_replayed_from_its_side_directory(path, monkeypatch):
+    length = await bytes_of_one_write(path, monkeypatch)
+    (side_directory := path.with_name("v.img.snapshots")).mkdir()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "access", lambda directory, mode, effective_ids: False)
+        await crash(path, monkeypatch, length - 24 - 1000)
+    assert not log_path(path).exists() and path.read_bytes() not in (image_with(OLD), image_with(NEW))
+    assert await contents(path) == image_with(NEW)
+    assert not any(side_directory.iterdir())
+
+
 async def test_replay_does_not_undo_a_later_write(path):
     """The log is cleared durably before the command completes."""
     volume = open_volume(path)

@@ -18,6 +18,7 @@ from target.management.commands.snapshots import report_while
 from target.management.commands.volume import add
 from target.management.commands.volume.facts import inspect_sites, open_volume
 from target.management.execution.context import Context, handles
+from target.volumes.companion_files import delete_volume_file, is_placeholder, is_taken
 from target.volumes.disk_image import DiskImage
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
@@ -42,7 +43,8 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     image_bytes, data_bytes = await report_while(context, image.measure(), lambda: f"measuring {source}")
     settings = replace(settings, size_bytes=_choose_size(settings, source, image_bytes))
     path = await open_volume(context, request.name).choose_file(settings, request.file)
-    if await access_store(source, lambda: source.resolve() == _name_partial(path).resolve()):
+    temporary = await access_store(path, partial(_choose_temporary, path))
+    if await access_store(source, lambda: source.resolve() == temporary.resolve()):
         raise UserError(f"--from {source}: the import needs that name for its copy", fix="rename the image")
     request = replace(request, image=None, size=str(settings.size_bytes), file=str(path))
     await context.present(Plan((f"copy {source} to {path}",)) + await _plan(context, request, settings, data_bytes))
@@ -51,10 +53,12 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
         return Progress(f"importing {source}", data_bytes * image.copied_percent // 100, data_bytes)
 
     async with AsyncExitStack() as stack:
-        file = await _open_partial(stack, path, settings)
+        file = await _open_partial(stack, temporary, path, settings)
         await report_while(context, image.copy_to(file.path), describe_progress)
         await file.close()
-        return await _add_filled_volume(context, path, request)
+        if temporary == path:
+            stack.pop_all()  # its cleanup would discard the volume
+        return await _add_filled_volume(context, temporary, path, request)
 
 
 async def _check_options(context: Context, request: VolumeAddRequest, source: Path) -> None:
@@ -71,7 +75,7 @@ async def _check_options(context: Context, request: VolumeAddRequest, source: Pa
             fix=f"add --file PATH, or run qemu-img convert -O raw {source} rbd:{pool}/{request.name}, and replace"
             f" --from with --rbd {pool}/{request.name}",
         )
-    if request.file is not None and await access_store(Path(request.file), partial(os.path.lexists, request.file)):
+    if request.file is not None and await access_store(Path(request.file), partial(is_taken, Path(request.file))):
         raise UserError(
             f"--file {request.file} exists, and --from overwrites nothing",
             fix="name a new file; for a block device, fill it with qemu-img convert -n -O raw, and omit --from",
@@ -107,17 +111,20 @@ async def _plan(context: Context, request: VolumeAddRequest, settings: VolumeSet
 # The new file, which has a temporary name until it is filled
 
 
-def _name_partial(path: Path) -> Path:
-    return path.with_name(f"{path.name}.partial")
+def _choose_temporary(path: Path) -> Path:
+    """Return the file to fill. That is ``path`` itself if it is a placeholder, which the array cannot replace."""
+    return path if is_placeholder(path) else path.with_name(f"{path.name}.partial")
 
 
-async def _open_partial(stack: AsyncExitStack, path: Path, settings: VolumeSettings) -> FileVolume:
-    """Open and lock the temporary file for ``path``, and delete it when ``stack`` closes. Raises UserError or OSError.
+async def _open_partial(stack: AsyncExitStack, temporary: Path, path: Path, settings: VolumeSettings) -> FileVolume:
+    """Open and lock the temporary file, and delete it when ``stack`` closes. Raises UserError or OSError.
 
     It contains zeros, also if a crashed command has left one.
     """
 
     def open_file() -> FileVolume:
+        if temporary == path and not is_placeholder(path):
+            raise UserError(f"{path} was filled during the command", fix="choose another file")
         with suppress(FileNotFoundError, BlockingIOError), temporary.open("rb") as old:
             fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)  # FileVolume.open reports the file of a running command
             _delete(temporary)
@@ -127,16 +134,15 @@ async def _open_partial(stack: AsyncExitStack, path: Path, settings: VolumeSetti
         file.close_now()
         _delete(temporary)
 
-    temporary = _name_partial(path)
     file = await access_store(temporary, open_file, CHANGE_TIMEOUT_SECONDS, discard=FileVolume.close_now)
     stack.push_async_callback(access_store, temporary, partial(discard, file), CHANGE_TIMEOUT_SECONDS)
     return file
 
 
-async def _add_filled_volume(context: Context, path: Path, request: VolumeAddRequest) -> VolumeResult:
+async def _add_filled_volume(context: Context, temporary: Path, path: Path, request: VolumeAddRequest) -> VolumeResult:
     """Rename the closed temporary file to ``path``, and add it as a volume or else delete it. Raises UserError."""
     with context.job.protected():
-        await access_store(path, partial(_publish, path), CHANGE_TIMEOUT_SECONDS)
+        await access_store(path, partial(_publish, temporary, path), CHANGE_TIMEOUT_SECONDS)
     try:
         return await add.add_volume(context, request)
     except UserError:
@@ -145,15 +151,17 @@ async def _add_filled_volume(context: Context, path: Path, request: VolumeAddReq
         raise
 
 
-def _publish(path: Path) -> None:
-    with _name_partial(path).open("rb") as file:
+def _publish(temporary: Path, path: Path) -> None:
+    with temporary.open("rb") as file:
         os.fsync(file.fileno())
+    if temporary == path:
+        return
     if os.path.lexists(path):
         raise UserError(f"{path} was created during the command", fix="repeat the command")
-    _name_partial(path).rename(path)
+    temporary.rename(path)
     sync_parent_directory(path)
 
 
 def _delete(path: Path) -> None:
     for each in (sidecar_path(path), path):
-        each.unlink(missing_ok=True)
+        delete_volume_file(each)

@@ -366,7 +366,9 @@ async def _is_unused(store: Store, volume: VolumeConfig, size_bytes: int) -> boo
 
 
 def _is_missing_file(path: Path) -> bool:
-    return not os.path.lexists(path) and path.parent.is_dir() and not is_missing_device(path)
+    """Return True if the file ``path`` is missing from a directory in which the array can create another."""
+    can_create = path.parent.is_dir() and os.access(path.parent, os.W_OK, effective_ids=True)
+    return can_create and not os.path.lexists(path) and not is_missing_device(path)
 
 
 async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:

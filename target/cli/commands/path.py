@@ -1,0 +1,124 @@
+"""The commands of ``pairvol path``, with which root decides what the array's service can reach. [IO]"""
+
+import argparse
+import asyncio
+import json
+import os
+from collections.abc import Awaitable, Callable
+
+from storage_model.errors import ErrorCode, UserError
+from storage_model.management.command import IS_CHANGED
+from target.cli.array_view import format_table
+from target.cli.command import LocalCommand
+from target.cli.paths.commands import print_problem
+from target.cli.paths.grants import Grants, Holder, Installation, open_grants
+from target.cli.paths.needs import Need
+from target.cli.paths.permissions import Account, Use
+from target.cli.systemd import ARRAY_SERVICE
+from target.volumes.block_device import find_stable_path
+
+_GRANT_EPILOG = """\
+Commands that name a path grant it themselves if they run with sudo. An error of the array shows this command if a grant
+is missing. A missing file is created. The array can replace every file in a granted directory.
+
+example:
+  sudo pairvol path grant /dev/vg0/db"""
+
+_Work = Callable[[Grants, argparse.Namespace], Awaitable[None]]
+
+
+def _as_root(work: _Work) -> Callable[[argparse.Namespace], int]:
+    """Return the ``run`` function of a command that works on the locked list of grants."""
+
+    async def run_locked(account: Account, args: argparse.Namespace) -> None:
+        async with open_grants(Installation(account)) as grants:
+            await work(grants, args)
+        for problem in grants.problems:
+            print_problem(problem)
+
+    def run(args: argparse.Namespace) -> int:
+        if os.geteuid() != 0:
+            raise UserError(f"{args.verb} needs root", fix="repeat it with sudo", code=ErrorCode.UNAUTHORIZED)
+        if (account := Account.find(ARRAY_SERVICE.name)) is None:
+            fix = "an array that does not run as that service has the rights of its user, and needs no grants"
+            raise UserError(f"the service {ARRAY_SERVICE.name} has not been set up", fix=fix)
+        asyncio.run(run_locked(account, args))
+        return 0
+
+    return run
+
+
+def _add_json(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
+
+
+def _add_path(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("path", type=os.path.abspath, metavar="PATH", help="a file, a block device or a directory")
+    _add_json(parser)
+
+
+def _add_grant_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_path(parser)
+    parser.add_argument("--read-only", action="store_true", help="for a secret, an image or a write-protected volume")
+
+
+def _print_change(args: argparse.Namespace, path: str, outcome: str, *, is_changed: bool) -> None:
+    print(json.dumps({"path": path, IS_CHANGED: is_changed}, indent=2) if args.json else f"{path} {outcome}")
+
+
+async def _grant(grants: Grants, args: argparse.Namespace) -> None:
+    path = find_stable_path(args.path)
+    if args.read_only:
+        use = Use.PROTECTED_VOLUME if path.startswith("/dev/") else Use.INPUT
+    else:
+        use = Use.DIRECTORY if os.path.isdir(path) else Use.VOLUME  # noqa: ASYNC240 - nothing else runs in this loop
+    is_new = all((each.path, each.use) != (path, use) for each in grants.grants)
+    await grants.add(Need(path, use, may_create=True), Holder.SITE)
+    await grants.follow_record()
+    _print_change(args, path, f"is granted to the service {ARRAY_SERVICE.name}, as a {use}", is_changed=is_new)
+
+
+async def _revoke(grants: Grants, args: argparse.Namespace) -> None:
+    found = [each for each in grants.grants if each.path in (args.path, find_stable_path(args.path))]
+    await grants.revoke(found)
+    if grants.problems:
+        raise grants.problems[0]
+    outcome = "is revoked; an open volume keeps it until the array restarts" if found else "was not granted"
+    _print_change(args, args.path, outcome, is_changed=bool(found))
+
+
+async def _list(grants: Grants, args: argparse.Namespace) -> None:
+    rows = [(each.path, str(each.use), str(each.holder)) for each in grants.grants]
+    if args.json:
+        print(json.dumps({"paths": [{"path": path, "use": use, "holder": by} for path, use, by in rows]}, indent=2))
+    elif rows:
+        print("\n".join(format_table([("PATH", "USE", "GRANTED FOR"), *rows])))
+    else:
+        print(f"no path is granted outside {ARRAY_SERVICE.state_dir}")
+
+
+def _add_apply_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--start", action="store_true", help="also for files, and for /etc/pairvol/array.toml")
+
+
+async def _apply(grants: Grants, args: argparse.Namespace) -> None:
+    await grants.apply(is_start=args.start)
+
+
+COMMANDS = [
+    LocalCommand("path list", "list the paths that the array's service can reach", _as_root(_list), _add_json),
+    LocalCommand(
+        "path grant",
+        "let the array's service reach a path",
+        _as_root(_grant),
+        _add_grant_arguments,
+        epilog=_GRANT_EPILOG,
+    ),
+    LocalCommand("path revoke", "take a path away from the array's service", _as_root(_revoke), _add_path),
+    LocalCommand(
+        "path apply",
+        "renew the grants of devices, and revoke those of removed volumes; the units run this",
+        _as_root(_apply),
+        _add_apply_arguments,
+    ),
+]

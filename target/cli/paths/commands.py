@@ -1,0 +1,105 @@
+"""The paths that each command names, and their grant around the command. [IO]"""
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from pathlib import Path
+
+from storage_model.errors import UserError
+from storage_model.management.backup import BACKUP_PROMOTE, BACKUP_RESTORE
+from storage_model.management.command import DRY_RUN
+from storage_model.management.configuration import POOL_PREFIX, RELOAD, STORE_SET
+from storage_model.management.stores import VOLUME_REPLACE
+from storage_model.management.volumes import VOLUME_ADD, VOLUME_REMOVE
+from storage_model.protocol.management import JsonObject
+from target.cli.command import print_error
+from target.cli.paths.grants import Installation, granted_for_command, granted_for_reload
+from target.cli.paths.needs import Need, list_ceph_needs
+from target.cli.paths.permissions import Account, Use
+from target.cli.systemd import ARRAY_SERVICE
+from target.volumes.block_device import find_stable_path
+
+
+def find_installation(state_dir: Path, *, is_new: bool = False) -> Installation | None:
+    """Return the installation if this is root, and the array on ``state_dir`` runs as the service or ``is_new``."""
+    account = Account.find(ARRAY_SERVICE.name)
+    if account is None or os.geteuid() != 0 or os.path.realpath(state_dir) != os.path.realpath(ARRAY_SERVICE.state_dir):
+        return None
+    is_service = is_new or (state_dir.exists() and state_dir.stat().st_uid == account.uid)
+    return Installation(account) if is_service else None
+
+
+def _list_store_needs(account: Account, request: JsonObject) -> list[Need]:
+    """Return the needs of the option ``--store``."""
+    if not (store := request.get("store")):
+        return []
+    if store.startswith(POOL_PREFIX):
+        return list_ceph_needs(account, request.get("ceph_conf"), request.get("ceph_user"))
+    return [Need(store, Use.DIRECTORY)]
+
+
+def _list_volume_needs(account: Account, request: JsonObject, *, has_size: bool = False) -> list[Need]:
+    needs = []
+    if image := request.get("image"):
+        needs.append(Need(image, Use.INPUT, is_temporary=True))
+    if file := request.get("file"):
+        use = Use.PROTECTED_VOLUME if request.get("write_protected") else Use.VOLUME
+        needs.append(Need(file, use, may_create=has_size or bool(image or request.get("size"))))
+    if request.get("rbd"):
+        needs += list_ceph_needs(account, request.get("ceph_conf"), request.get("ceph_user"))
+    return needs
+
+
+def _list_restore_needs(account: Account, request: JsonObject) -> list[Need]:
+    return [Need(directory, Use.DIRECTORY)] if (directory := request.get("directory")) else []
+
+
+_NEEDS: dict[str, Callable[[Account, JsonObject], list[Need]]] = {
+    VOLUME_ADD.name: _list_volume_needs,
+    VOLUME_REPLACE.name: partial(_list_volume_needs, has_size=True),
+    VOLUME_REMOVE.name: lambda account, request: [],  # so that its grant has ended when it returns
+    STORE_SET.name: _list_store_needs,
+    BACKUP_RESTORE.name: _list_restore_needs,
+    BACKUP_PROMOTE.name: _list_restore_needs,
+}
+
+
+@asynccontextmanager
+async def grant_paths(state_dir: Path, command: str, request: JsonObject) -> AsyncIterator[None]:
+    """Grant the paths of the command that the block sends, if root sends it to the service. Raises UserError."""
+    installation = find_installation(state_dir)
+    is_dry_run = DRY_RUN in request
+    if installation is not None and command == RELOAD.name:
+        async with granted_for_reload(installation, print_problem, is_dry_run=is_dry_run):
+            yield
+    elif installation is not None and command in _NEEDS:
+        needs = _NEEDS[command](installation.account, request)
+        async with granted_for_command(installation, needs, print_problem, is_dry_run=is_dry_run):
+            yield
+    else:
+        yield
+
+
+@contextmanager
+def granted_for_setup(state_dir: Path, options: JsonObject, *, is_new: bool) -> Iterator[None]:
+    """Like :func:`grant_paths`, for the ``options`` of ``init`` or ``join``, which run their own event loops."""
+    if (installation := find_installation(state_dir, is_new=is_new)) is None:
+        yield
+        return
+    needs = _list_store_needs(installation.account, options)
+    files = (text.partition("=")[2] for text in options.get("file", ()))
+    needs += [Need(find_stable_path(file), Use.VOLUME, may_create=True) for file in files if file]
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        granted = granted_for_command(installation, needs, print_problem, is_dry_run=False)
+        runner.run(granted.__aenter__())
+        try:
+            yield
+        finally:
+            runner.run(granted.__aexit__(*sys.exc_info()))
+
+
+def print_problem(problem: UserError) -> None:
+    print_error(f"warning: {problem}")

@@ -1,0 +1,117 @@
+"""The paths that a hand-written file or a Ceph client needs, and those that the site record still uses. [IO]"""
+
+import os
+import re
+import stat
+import tomllib
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from storage_model.errors import UserError
+from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
+from target.cli.paths.permissions import Account, Use, read_trusted_text
+
+DEFAULT_CEPH_CONF = "/etc/ceph/ceph.conf"
+_DEFAULT_KEYRINGS = "/etc/ceph/$cluster.$name.keyring,/etc/ceph/$cluster.keyring,/etc/ceph/keyring"
+_MAX_RECORD_BYTES = 16 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Need:
+    """An absolute path that the array needs. An ``is_temporary`` need ends with its command."""
+
+    path: str
+    use: Use
+    may_create: bool = False
+    is_temporary: bool = False
+
+
+def list_ceph_needs(account: Account, conf: str | None, user: str | None) -> list[Need]:
+    """Return Ceph's configuration file and the keyring of ``user``, if they exist. Blocks; raises UserError."""
+    conf = conf or DEFAULT_CEPH_CONF
+    user = user or "admin"
+    try:
+        settings = _parse_ceph_settings(read_trusted_text(account, conf), user)
+    except OSError:  # the array reports that
+        return []
+    text = settings.get("keyfile") or settings.get("keyring") or _DEFAULT_KEYRINGS
+    for name, value in {"cluster": "ceph", "name": f"client.{user}", "type": "client", "id": user}.items():
+        text = text.replace(f"${name}", value).replace(f"${{{name}}}", value)
+    keyrings = [each for each in re.split(r"[,;\s]+", text) if os.path.isabs(each) and os.path.isfile(each)]
+    return [Need(path, Use.CEPH) for path in (conf, *keyrings[:1])]
+
+
+def _parse_ceph_settings(text: str, user: str) -> dict[str, str]:
+    """Return the settings that apply to a client. A more specific section takes precedence."""
+    sections: dict[str, dict[str, str]] = {}
+    current: dict[str, str] = {}
+    for line in text.splitlines():
+        if heading := re.match(r"\s*\[\s*(\S+?)\s*\]", line):
+            current = sections.setdefault(heading[1], {})
+        elif setting := re.match(r"\s*(\w+)\s*=([^#;]*)", line):
+            current[setting[1]] = setting[2].strip().strip("\"'")
+    return sections.get("global", {}) | sections.get("client", {}) | sections.get(f"client.{user}", {})
+
+
+def list_config_needs(account: Account, path: str) -> list[Need]:
+    """Return the hand-written file ``path``, if it exists, and the paths in it. Blocks; raises UserError or OSError.
+
+    The file is not validated, because that needs the state directory, which root does not trust.
+    """
+    if not os.path.lexists(path):
+        return []
+    needs = [Need(path, Use.INPUT)]
+    try:
+        document = tomllib.loads(read_trusted_text(account, path))
+    except tomllib.TOMLDecodeError:  # the array reports that
+        return needs
+    for table in _list_tables(document):
+        texts = {key: value for key, value in table.items() if isinstance(value, str)}
+        beside = {key: os.path.abspath(Path(path).parent / value) for key, value in texts.items()}
+        names = [key for key in texts if key.endswith("_file") and not texts[key].startswith("$")]
+        needs += [Need(beside[key], Use.INPUT) for key in names]
+        if os.path.isabs(texts.get("file", "")):  # a relative one is in the state directory
+            use = Use.PROTECTED_VOLUME if table.get("write_protected") else Use.VOLUME
+            needs.append(Need(beside["file"], use, may_create="size" in table))
+        if "rbd" in texts:
+            needs += list_ceph_needs(account, beside.get("ceph_conf"), texts.get("ceph_user"))
+    return needs
+
+
+def _list_tables(document: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    for section in document.values():
+        yield from (each for each in (section if isinstance(section, list) else [section]) if isinstance(each, dict))
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedStores:
+    """The stores in the site record. The array writes that, so it decides only whether a grant ends."""
+
+    files: frozenset[str]
+    directories: frozenset[str]
+    has_ceph: bool
+
+    @classmethod
+    def read(cls, state_dir: Path) -> "RecordedStores | None":
+        """Return the stores, or None if there is no valid record. Blocks."""
+        from target.configuration.site_record import SiteRecord  # slow to import
+
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+        path = state_dir / SECRETS_DIRECTORY / SITE_RECORD_FILE
+        with suppress(OSError, ValueError, UserError), open(os.open(path, flags), "rb") as file:
+            if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+                record = SiteRecord.decode(file.read(_MAX_RECORD_BYTES))
+                stores = [each.store for each in record.volumes.values()]
+                files = frozenset(str(state_dir / each.file) for each in stores if each.file)
+                directories = {str(state_dir / record.default_store.directory), *map(os.path.dirname, files)}
+                has_ceph = bool(record.default_store.pool) or any(each.rbd for each in stores)
+                return cls(files, frozenset(directories), has_ceph)
+        return None
+
+    def includes(self, path: str, use: Use) -> bool:
+        if use is Use.CEPH:
+            return self.has_ceph
+        return use is not Use.INPUT and path in (self.directories if use is Use.DIRECTORY else self.files)

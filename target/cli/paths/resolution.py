@@ -1,0 +1,98 @@
+"""Path resolution for root, which no other user can redirect. [IO]
+
+Each component is opened relative to the one before, and the kernel follows no link. Root then acts on the descriptors,
+so a later rename changes nothing. A link is accepted only in a directory that root alone can change. Elsewhere, the
+array's user could put one to /etc/shadow in the place of a granted file.
+"""
+
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import PurePath
+
+from storage_model.errors import UserError
+
+_MAX_LINKS = 40
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A file of any type. ``path`` has no symbolic link, and ``descriptor`` has O_PATH."""
+
+    path: PurePath
+    descriptor: int
+    status: os.stat_result
+
+    @property
+    def alias(self) -> str:
+        """A path that leads to this very inode, for the calls that do not accept the descriptor."""
+        return f"/proc/self/fd/{self.descriptor}"
+
+    @property
+    def is_controlled_by_root(self) -> bool:
+        """True if only root can write to it. With an ACL, the group bits are the limit for every entry."""
+        return self.status.st_uid == 0 and not self.status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+
+
+@dataclass(frozen=True, slots=True)
+class Resolution:
+    """The ``directories`` that a path passes, and its ``target``, which is None if the last one lacks ``name``."""
+
+    directories: tuple[Node, ...]
+    name: str
+    target: Node | None
+
+    @property
+    def parent(self) -> Node:
+        return self.directories[-1]
+
+    def check_has_one_name(self) -> None:
+        """Raise UserError if the target may be a hard link that another user has made."""
+        if self.target is None or stat.S_ISDIR(self.target.status.st_mode):
+            return
+        if self.target.status.st_nlink > 1 and not self.parent.is_controlled_by_root:
+            problem = f"{self.target.path} is a hard link in a directory that other users than root can change"
+            raise UserError(problem, fix="name a copy of it")
+
+
+@contextmanager
+def resolve(path: str) -> Iterator[Resolution]:
+    """Resolve an absolute path. Blocks; raises OSError, or UserError for a symbolic link that is not trusted."""
+    with ExitStack() as stack:
+
+        def open_node(real: PurePath, name: str, directory: int | None) -> Node:
+            descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+            stack.callback(os.close, descriptor)
+            return Node(real, descriptor, os.fstat(descriptor))
+
+        current = open_node(PurePath("/"), "/", None)
+        directories = [current]
+        remaining = list(PurePath(path).parts)
+        name = "/"
+        target: Node | None = current
+        link_count = 0
+        while remaining:
+            name = remaining.pop(0)  # "/" starts again at the root
+            directories.append(current)
+            try:
+                target = open_node(PurePath(os.path.normpath(current.path / name)), name, current.descriptor)
+            except FileNotFoundError:
+                if remaining:
+                    raise
+                target = None
+                break
+            if not stat.S_ISLNK(target.status.st_mode):
+                current = target
+                continue
+            link_count += 1
+            if link_count > _MAX_LINKS:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            if not current.is_controlled_by_root:
+                problem = f"{target.path} is a symbolic link in a directory that other users than root can change"
+                raise UserError(problem, fix="name the path to which it should lead")
+            remaining[:0] = PurePath(os.readlink("", dir_fd=target.descriptor)).parts
+            target = current  # if the link is "."
+        yield Resolution(tuple(directories), name, target)

@@ -1,0 +1,195 @@
+"""The grants of paths to the array's user. ``tests/system/systemd`` tests them with the real service."""
+
+import os
+import struct
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from storage_model.errors import ErrorCode, UserError
+from storage_model.management.catalog import VolumeSettings
+from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
+from target.cli.paths.acl import READ, WRITE, get_user_permissions, set_user_permissions
+from target.cli.paths.grants import (
+    Grant,
+    Holder,
+    Installation,
+    format_udev_rules,
+    granted_for_command,
+    granted_for_reload,
+    open_grants,
+)
+from target.cli.paths.needs import Need, list_ceph_needs
+from target.cli.paths.permissions import Account, Use
+from target.configuration.site_record import SiteRecord, Store, VolumeRecord
+from target.volumes.companion_files import is_placeholder
+
+ACCOUNT = Account("array", 54321, 54321)
+
+
+def test_wider_mask_gives_other_users_nothing() -> None:
+    no_id = 0xFFFFFFFF
+    entries = (1, 6, no_id), (2, 6, 1000), (4, 6, no_id), (0x10, 4, no_id), (0x20, 0, no_id)  # the mask is r--
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *each) for each in entries)
+    granted = set_user_permissions(acl, 0o640, ACCOUNT.uid, READ | WRITE)
+    assert get_user_permissions(granted, 0o660, ACCOUNT.uid) == READ | WRITE
+    assert get_user_permissions(granted, 0o660, 1000) == READ
+    assert struct.pack("<HHI", 4, READ, no_id) in granted
+
+
+def test_udev_rules_name_only_devices_and_cannot_be_injected() -> None:
+    paths = "/srv/db.img", "/dev/loop3", '/dev/disk/by-id/a", RUN+="x'
+    rules = format_udev_rules(Grant(path, Use.VOLUME, Holder.SITE, {}) for path in paths).splitlines()[1:]
+    matches = [rule.split(", ")[2] for rule in rules]
+    assert matches == ['SYMLINK=="disk/by-id/a***RUN+**x"', 'KERNEL=="loop3"', 'SYMLINK=="loop3"']
+
+
+def test_keyring_of_the_ceph_user_is_found_unless_others_can_change_the_configuration(tmp_path: Path) -> None:
+    conf = tmp_path / "ceph.conf"
+    conf.write_text(f"[client]\n keyring = /none,{tmp_path}/$cluster.$name.key ; a comment\n[osd]\nkeyring = {conf}\n")
+    conf.chmod(0o644)
+    (keyring := tmp_path / "ceph.client.rbd.key").touch()
+    assert [each.path for each in list_ceph_needs(ACCOUNT, str(conf), "rbd")] == [str(conf), str(keyring)]
+    conf.chmod(0o666)
+    with pytest.raises(UserError, match="other users than root can change it"):
+        list_ceph_needs(ACCOUNT, str(conf), "rbd")
+
+
+class Machine:
+    """An installation in ``root``, with the directory ``private`` of root, which has the file ``old``."""
+
+    def __init__(self, root: Path) -> None:
+        root.chmod(0o755)
+        files = (root / name for name in ("state", "array.toml", "paths.json", "udev.rules", "lock"))
+        self.installation = Installation(ACCOUNT, *files)
+        self.private = root / "private"
+        self.private.mkdir(0o700)
+        self.old = self.private / "old"
+        self.old.write_text("data")
+        self.old.chmod(0o640)
+        self.problems: list[UserError] = []
+
+    async def run(self, *needs: Need, error: UserError | None = None, is_dry_run: bool = False) -> None:
+        """Run a command, during which the array's user must be able to read each of ``needs``."""
+        async with granted_for_command(self.installation, needs, self.problems.append, is_dry_run=is_dry_run):
+            assert all(can("-r", each.path) for each in needs)
+            if error is not None:
+                raise error
+
+    async def record(self, *files: Path) -> None:
+        """Write a site record with these volume files, as the array does, and apply it."""
+        volumes = {each.name: VolumeRecord(VolumeSettings(0, 512, 512), Store(file=str(each))) for each in files}
+        (directory := self.installation.state_dir / SECRETS_DIRECTORY).mkdir(parents=True, exist_ok=True)
+        (directory / SITE_RECORD_FILE).write_text(SiteRecord(volumes=volumes).encode())
+        await self.start()
+
+    async def start(self) -> None:
+        async with open_grants(self.installation) as grants:
+            await grants.apply(is_start=True)
+        self.problems += grants.problems
+
+    def describe(self) -> object:
+        paths = self.private, *sorted(self.private.iterdir())
+        state = [(each.name, each.stat().st_mode, each.stat().st_uid, os.listxattr(each)) for each in paths]
+        return state, self.installation.grant_file.exists()
+
+
+def as_array(*command: str | Path) -> bool:
+    return subprocess.run(command, user=ACCOUNT.uid, group=ACCOUNT.gid, extra_groups=[], cwd="/").returncode == 0
+
+
+def can(test: str, path: str | Path) -> bool:
+    return as_array("test", test, path)
+
+
+def volume(path: Path) -> Need:
+    return Need(str(path), Use.VOLUME, may_create=True)
+
+
+@pytest.fixture
+def machine(require_root: None) -> Iterator[Machine]:
+    with tempfile.TemporaryDirectory() as root:  # pytest's directories are private, and are shared with other tests
+        yield Machine(Path(root))
+
+
+async def test_dry_run_and_refusal_change_nothing(machine: Machine) -> None:
+    (empty := machine.private / "empty").touch(0o600)
+    before = machine.describe()
+    needs = volume(machine.old), volume(empty), volume(machine.private / "new")
+    await machine.run(*needs, Need(str(machine.private), Use.DIRECTORY), is_dry_run=True)
+    assert machine.describe() == before
+    with pytest.raises(UserError, match="refused"):
+        await machine.run(*needs, error=UserError("refused"))
+    assert machine.describe() == before
+    with pytest.raises(UserError, match="no such directory"):
+        await machine.run(*needs, volume(machine.private / "none/new"))
+    assert machine.describe() == before and not machine.problems
+
+
+async def test_command_with_an_unknown_outcome_keeps_its_volume_but_not_its_image(machine: Machine) -> None:
+    new = machine.private / "new"
+    image = Need(str(machine.old), Use.INPUT, is_temporary=True)
+    with pytest.raises(UserError):
+        await machine.run(volume(new), image, error=UserError("lost", code=ErrorCode.UNREACHABLE))
+    await machine.record()  # as during a move, which records the file last
+    assert can("-w", new) and is_placeholder(new) and not can("-r", machine.old)
+
+
+async def test_grant_ends_with_its_volume_and_leaves_the_data_and_other_grants(machine: Machine) -> None:
+    new = machine.private / "new"
+    await machine.run(volume(machine.old), volume(new))
+    await machine.record(machine.old, new)
+    assert not can("-r", machine.private) and not can("-w", machine.private)
+    assert as_array("sh", "-c", f"echo data >{new}; chmod 666 {new}; echo side >{new}.snapshots/1")
+    await machine.run(volume(new), is_dry_run=True)
+    assert can("-w", new)
+    await machine.record(machine.old)
+    assert can("-w", machine.old) and not can("-r", new) and not can("-x", f"{new}.snapshots")
+    assert new.read_text() == "data\n"
+    await machine.run(volume(new))
+    assert can("-w", new) and can("-w", f"{new}.snapshots/1") and not machine.problems
+
+
+async def test_damaged_record_revokes_nothing(machine: Machine) -> None:
+    await machine.run(volume(machine.old))
+    await machine.record(machine.old)
+    (machine.installation.state_dir / SECRETS_DIRECTORY / SITE_RECORD_FILE).write_text("{")
+    await machine.start()
+    assert can("-w", machine.old)
+
+
+@pytest.mark.parametrize("link", [os.symlink, os.link])
+@pytest.mark.parametrize("name", ["disk", "disk.key", "disk.snapshots/1"])
+async def test_planted_link_is_refused(machine: Machine, link: Callable[[Path, Path], None], name: str) -> None:
+    (store := machine.private / "store").mkdir()
+    (store / "disk.snapshots").mkdir()
+    (store / "disk").write_text("data")
+    await machine.run(Need(str(store), Use.DIRECTORY), volume(store / "disk"))
+    (store / name).unlink(missing_ok=True)
+    link(machine.old, store / name)
+    await machine.start()
+    assert not can("-r", machine.old)
+
+
+async def test_hand_written_volume_is_created_once_and_a_refused_reload_changes_nothing(machine: Machine) -> None:
+    def configure(name: str) -> None:
+        config.write_text(f'[[volumes]]\nsize = "1M"\nfile = "{machine.private / name}"\n')
+        config.chmod(0o600)
+
+    config = machine.installation.config_file
+    configure("first")
+    await machine.start()
+    assert can("-r", config) and can("-w", machine.private / "first")
+    before = machine.describe()
+    configure("second")
+    with pytest.raises(UserError):
+        async with granted_for_reload(machine.installation, machine.problems.append, is_dry_run=False):
+            raise UserError("refused")
+    assert machine.describe() == before
+    configure("first")
+    (machine.private / "first").unlink()  # as if its file system were not mounted
+    await machine.start()
+    assert not (machine.private / "first").exists()
