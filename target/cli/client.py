@@ -67,7 +67,7 @@ class ConnectedCommand(Command, Generic[ConnectionT]):
 
 
 @dataclass(frozen=True, slots=True)
-class ClientCommand(ConnectedCommand[IscsiSession]):
+class ScsiCommand(ConnectedCommand[IscsiSession]):
     """A command that sends CDBs on an iSCSI session."""
 
     _: KW_ONLY

@@ -59,7 +59,7 @@ _DEFAULT_HINTS = {
     Refusal.PEER_REACHABLE: "; to change the primary site, run pairvol pair swap {name}",
     Refusal.GROUP_DIVIDED: "; pairvol status lists them; select each with --single, or with -d in pairvol cci",
     Refusal.NO_VOTE: "; check pairvol status, then retry",
-    Refusal.NOT_ADMIN: "; run pairvol on the array's machine, or add admin = true to its [[access]] rule",
+    Refusal.NOT_ADMIN: "; use -a STATE_DIR on the array's machine, or add admin = true to its [[access]] rule",
     Refusal.BUSY: "; retry",
     Refusal.RESTORING: "; see pairvol status",
     Refusal.WRITABLE_SPLIT: "; see pairvol health",

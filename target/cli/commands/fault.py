@@ -7,11 +7,12 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairRefused, send_pair_control
 from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_fault
+from storage_model.management.command import IS_CHANGED
 from storage_model.management.plan import Plan
 from storage_model.protocol.array_report import UnitReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.standards.scsi_sense import AscAscq
-from target.cli.client import ClientCommand, print_plan
+from target.cli.client import ScsiCommand, print_plan
 from target.cli.connection import SiteRule
 from target.cli.scsi_pairs import ScsiPairs
 from target.cli.selection import add_json
@@ -76,13 +77,21 @@ async def _run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
             ) from None
         raise UserError(f"fault {args.volume}: {refused}{general_hint(refused.refusal)}") from None
     if args.json:
-        print(json.dumps({"lun": unit.lun, "faults": faults.decode().splitlines()}, indent=2))
+        result = {"lun": unit.lun, "faults": faults.decode().splitlines(), IS_CHANGED: not _plan(unit, args).is_empty}
+        print(json.dumps(result, indent=2))
     return OK
 
 
 async def _dry_run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
-    action = f"replace the faults of {args.volume} with {' '.join(args.faults)}"
-    return print_plan(args, Plan((action,) if args.faults else ()))
+    unit = await find_volume(ScsiPairs(session, args.timeout_seconds), args.volume)
+    return print_plan(args, _plan(unit, args))
+
+
+def _plan(unit: UnitReport, args: argparse.Namespace) -> Plan:
+    """Return the plan. Injecting the same faults again is a change, because that restarts their schedules."""
+    if not args.faults or (args.faults == ["none"] and not unit.faults):
+        return Plan()
+    return Plan((f"replace the faults of {args.volume} with {' '.join(args.faults)}",))
 
 
 def _list_faults(unit: UnitReport, args: argparse.Namespace) -> int:
@@ -97,7 +106,7 @@ def _list_faults(unit: UnitReport, args: argparse.Namespace) -> int:
 
 
 COMMANDS = [
-    ClientCommand(
+    ScsiCommand(
         "fault",
         "inject or list faults (the array must run with --allow-faults)",
         _run_fault,

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.management.command import Request
 from storage_model.management.grants import (
     GRANT_LIST,
@@ -191,6 +191,7 @@ async def revoke(context: Context, request: GrantRevokeRequest) -> GrantRevokeRe
             raise UserError(
                 f"{context.site} has no valid token {request.name[:40]!r}",
                 fix="pairvol site list --credentials shows the command that revokes each grant",
+                code=ErrorCode.NOT_FOUND,
             )
         await context.present(Plan((f"revoke the token {request.name}",)))
         directory = SiteDirectory(context.reloader.files.state_dir)

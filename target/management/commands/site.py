@@ -95,6 +95,9 @@ async def describe_site(context: Context, request: Request) -> ListedSite:
 async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResult:
     """Retire the peer, connected or not, and leave this array as it was before the join. The link is removed last."""
     async with context.this_site():
+        if context.record.setup is not None and context.array.peer is None and request.name != context.site:
+            await context.present(Plan())
+            return SiteRemoveResult(request.name, context.site, ())
         config, peer = context.reloader.config, _require_other_site(context, request.name)
         assert config.remote_copy is not None
         name = config.peer_site_name

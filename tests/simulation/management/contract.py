@@ -42,6 +42,7 @@ _NEEDS_HISTORY = {"host-remove"}
 _NOT_INTERRUPTED = (
     Invocation("reload", "config reload"),
     Invocation("link-address", "site set --link-address 127.0.0.1:7777"),
+    Invocation("throttle", "pair throttle log 1M"),
     Invocation("reconnect", "site reconnect"),
     Invocation("schedule-off", "snapshot schedule log --off", prepare=("snapshot schedule log --every 1h --keep 2",)),
 )

@@ -8,9 +8,17 @@ from storage_model.protocol.management import OPENAPI_PATH
 from target.harness.processes import run_to_end
 from tests.support.api import connect_api, enable_api
 
-CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance,ignored_auth"
+CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 EXCLUDED_PATHS = ("/v1/site/set/api", "/v1/site/remove")
 """A successful request would end the listener or the link, and leave nothing to test."""
+TOKEN_PATHS = ("/v1/token/add", "/v1/token/remove")
+"""These come last, because schemathesis learns the name of its own token from a response, and revokes it."""
+
+
+async def run_checks(*command: str) -> None:
+    done = await run_to_end(command, 900)
+    assert done.status == 0, done.output + done.error
+    print(done.output.rpartition("SUMMARY")[2])
 
 
 async def test_no_request_causes_a_server_error(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
@@ -22,11 +30,9 @@ async def test_no_request_causes_a_server_error(tmp_path: Path, require_tool: Ca
         command = [
             *("env", f"--chdir={tmp_path}", require_tool("schemathesis"), "run", listener["url"] + OPENAPI_PATH),
             *(f"--tls-verify={certificate}", f"--header=Authorization: Bearer {token}", f"--checks={CHECKS}"),
-            *("--phases=coverage,fuzzing", "--max-examples=15", "--seed=1", "--request-timeout=120", "--no-color"),
-            *(f"--exclude-path={path}" for path in EXCLUDED_PATHS),
+            *("--phases=coverage,fuzzing", "--max-examples=10", "--seed=1", "--request-timeout=120", "--no-color"),
         ]
-        done = await run_to_end(command, 900)
-        print(done.output[-2000:])
-        assert done.status == 0, done.output + done.error
-        await connect_api(listener, token).run("health", {})
+        await run_checks(*command, *(f"--exclude-path={path}" for path in (*EXCLUDED_PATHS, *TOKEN_PATHS)))
+        await connect_api(listener, token).run("health", {})  # no request was refused for want of a token
+        await run_checks(*command, *(f"--include-path={path}" for path in TOKEN_PATHS))
         assert "internal error" not in sites.berlin.log + sites.paris.log

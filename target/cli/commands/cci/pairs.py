@@ -9,7 +9,7 @@ from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from target.cli.client import ClientCommand, print_plan
+from target.cli.client import ScsiCommand, print_plan
 from target.cli.command import print_error
 from target.cli.connection import SiteRule, open_session
 from target.cli.health_view import format_findings
@@ -295,7 +295,7 @@ async def _run_change_pair(session: IscsiSession, args: argparse.Namespace) -> i
 
 
 COMMANDS = [
-    ClientCommand(
+    ScsiCommand(
         "cci pairdisplay",
         "show the pairs of the array in CCI's table",
         _display_pairs,
@@ -303,7 +303,7 @@ COMMANDS = [
         check_optional_selection,
         sites=SiteRule.ANY,
     ),
-    ClientCommand(
+    ScsiCommand(
         "cci paircreate",
         "create a pair: SMPL to COPY",
         _run_change_pair,
@@ -313,7 +313,7 @@ COMMANDS = [
         dry_run=_dry_run_change,
         sites=SiteRule.CHOSEN,
     ),
-    ClientCommand(
+    ScsiCommand(
         "cci pairsplit",
         "suspend replication: COPY or PAIR to PSUS",
         _run_change_pair,
@@ -324,7 +324,7 @@ COMMANDS = [
         sites=SiteRule.ANY,
         needs_chosen_site=lambda args: args.force,
     ),
-    ClientCommand(
+    ScsiCommand(
         "cci pairresync",
         "resume replication: PSUS to COPY",
         _run_change_pair,

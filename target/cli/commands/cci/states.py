@@ -6,7 +6,7 @@ import json
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.pair.states import PairState
-from target.cli.client import ClientCommand
+from target.cli.client import ScsiCommand
 from target.cli.command import print_error
 from target.cli.connection import SiteRule, parse_seconds
 from target.cli.selection import (
@@ -123,7 +123,7 @@ async def _run_evtwait(session: IscsiSession, args: argparse.Namespace) -> int:
 
 
 COMMANDS = [
-    ClientCommand(
+    ScsiCommand(
         "cci pairvolchk",
         "report the role and state as the exit status",
         _run_volchk,
@@ -133,7 +133,7 @@ COMMANDS = [
         error_status=EX_ENORMT,
         sites=SiteRule.CHOSEN,
     ),
-    ClientCommand(
+    ScsiCommand(
         "cci paircurchk",
         "check whether the local S-VOL is current",
         _run_curchk,
@@ -143,7 +143,7 @@ COMMANDS = [
         error_status=EX_ENORMT,
         sites=SiteRule.CHOSEN,
     ),
-    ClientCommand(
+    ScsiCommand(
         "cci pairevtwait",
         "wait until the pairs reach a state",
         _run_evtwait,

@@ -6,7 +6,7 @@ import sys
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
-from target.cli.client import ClientCommand, print_plan
+from target.cli.client import ScsiCommand, print_plan
 from target.cli.connection import SiteRule
 from target.cli.progress_view import ProgressView
 from target.cli.selection import (
@@ -140,7 +140,7 @@ async def _run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
 
 
 COMMANDS = [
-    ClientCommand(
+    ScsiCommand(
         "cci horctakeover",
         "make this array's volume the P-VOL",
         _run_takeover,
