@@ -87,7 +87,8 @@ def _generating_test_keys() -> Iterator[None]:
 async def _set_up(sites: Installation) -> None:
     token = witness_service.WitnessDirectory(sites.directory / sites.witness.name).prepare("127.0.0.1", WITNESS_PORT)
     await sites.witness.start()
-    sites.berlin.settings = commands.init(sites.berlin.state, sites.berlin.options, resolve_token(token))
+    witness = await asyncio.to_thread(resolve_token, token)
+    sites.berlin.settings = commands.init(sites.berlin.state, sites.berlin.options, witness)
     await sites.berlin.start()
     await sites.paris.join(sites.berlin.settings["token"])
     await sites.paris.start()
