@@ -70,6 +70,9 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
         return "the pair was created"
     if new.size_bytes > old.size_bytes and new.epoch == old.epoch + 1:
         return f"the pair has grown from {old.size_bytes} to {new.size_bytes} bytes"
+    if new.settings is not None and new.settings != old.settings:
+        reads = "lease" if new.settings.uses_leases else "confirmed"
+        return f"the settings are now group {new.settings.group}, fence level {new.fence.name.lower()}, reads {reads}"
     if new.owner is not None and new.owner != old.owner:
         return "a host won the quorum volume"
     if new.owner is None and old.owner is not None:

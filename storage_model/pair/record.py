@@ -23,6 +23,7 @@ from storage_model.standards.scsi_target_port_groups import AccessState
 
 MAX_PAIRED_BYTES = 12 << 40
 """The maximum size of a pair, and of all pairs of a consistency group. Their dirty bitmaps must fit in one frame."""
+_FENCES_BY_STRICTNESS = (FenceLevel.NEVER, FenceLevel.STATUS, FenceLevel.DATA)
 
 
 class PairRefused(Exception):
@@ -51,6 +52,15 @@ class Owner(Stored, frozen=True):
     def describe(self, sites: SiteNames) -> str:
         """Return the host and its site, for a message."""
         return f"{self.nexus.initiator_name} at {sites.of(self.serial)}"
+
+
+class PairSettings(Stored, frozen=True):
+    """The configured properties of a pair that can change while it is mirroring."""
+
+    group: str
+    """The name of the consistency group."""
+    fence: FenceLevel = FenceLevel.NEVER
+    uses_leases: bool = False
 
 
 class PairEpoch(Stored, frozen=True):
@@ -114,6 +124,8 @@ class PairEpoch(Stored, frozen=True):
     """
     has_new_wwid: bool = False
     """True from a takeover that has changed the WWID until the next resync."""
+    settings: PairSettings | None = None
+    """The settings in force, or None in SMPL. ``fence`` differs from theirs only if the CREATE named another level."""
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -247,6 +259,25 @@ class PairRecord(Stored, frozen=True):
             return committed
         should_arm = committed.should_arm or pending.should_arm
         return replace(committed, wwid=pending.wwid or committed.wwid, should_arm=should_arm)
+
+    @property
+    def settings(self) -> PairSettings | None:
+        """The settings in force, even if the creation of the pair is in doubt, or None in SMPL."""
+        return self.committed.settings or (None if self.prepared is None else self.prepared.settings)
+
+    @property
+    def prepared_settings(self) -> PairSettings | None:
+        """The settings of a change that is in doubt, which the peer may already apply; otherwise None."""
+        prepared = self.prepared
+        return None if prepared is None or prepared.settings == self.settings else prepared.settings
+
+    @property
+    def effective_fence(self) -> FenceLevel:
+        """The fence level in force. While a change of it is in doubt, that is the stricter of the two levels."""
+        fence = self.committed.effective_fence
+        if self.prepared is None or self.prepared_settings is None:
+            return fence
+        return max(fence, self.prepared.fence, key=_FENCES_BY_STRICTNESS.index)
 
     @property
     def visible_state(self) -> PairState:
@@ -461,6 +492,12 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         pending_restore=pending and replace(pending, wwid=""),
         grown_bytes=record.grown_bytes if stays_larger else 0,
     )
+
+
+def is_transparent(old: PairEpoch, new: PairEpoch) -> bool:
+    """Return True if the epoch ``new`` follows ``old`` in PAIR, and changes neither the data nor who may write it."""
+    keeps_writers = (new.p_serial, new.owner, new.wwid) == (old.p_serial, old.owner, old.wwid)
+    return new.state is PairState.PAIR and new.epoch == old.epoch + 1 and keeps_writers
 
 
 def is_renewal(old: PairEpoch, new: PairEpoch) -> bool:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from storage_model.pair.agreement import leader_serial
-from storage_model.pair.record import MIRRORED_STATES, PairRecord
+from storage_model.pair.record import MIRRORED_STATES, PairRecord, PairSettings
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Side
 from storage_model.pair.tiebreak import is_failover_ready, is_p_vol_arbiter, registers_to_win
 from storage_model.site_names import SiteNames
@@ -17,7 +17,10 @@ from storage_model.site_names import SiteNames
 
 @dataclass(frozen=True, slots=True)
 class PairIdentity:
-    """The configuration of a pair and of its local replica."""
+    """The configuration of a pair and of its local replica.
+
+    ``group``, ``fence`` and ``uses_leases`` are the desired :attr:`settings`. Those in force are in the pair's epoch.
+    """
 
     name: str
     group: str
@@ -41,6 +44,11 @@ class PairIdentity:
     """True if the local volume supports WRITE ATOMIC, which it then keeps while it is paired."""
     sites: SiteNames = field(default_factory=SiteNames, compare=False)
     """The names of both sites, for messages."""
+
+    @property
+    def settings(self) -> PairSettings:
+        """The configured settings."""
+        return PairSettings(self.group, self.fence, self.uses_leases)
 
     @property
     def peer_name(self) -> str:
@@ -142,7 +150,7 @@ def compute_replica_state(
     role = record.committed.role_at(serial)
     wins_by_default = role is PairRole.P_VOL and not record.is_role_in_doubt and registers_to_win(record, serial) == ()
     arbiter = _arbiter(record)
-    may_lease = identity.uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
+    may_lease = (record.settings or identity).uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
 
     if identity.is_stretched and record.state is PairState.PAIR:
         read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM

@@ -18,6 +18,7 @@ from storage_model.pair.record import (
     PairEpoch,
     PairRecord,
     PairRefused,
+    PairSettings,
     derive_wwid,
     next_unused_epoch,
     with_rolled_back,
@@ -89,13 +90,16 @@ def next_epoch(
     volume_ids: Mapping[str, str] = MappingProxyType({}),
     joins_group: bool = False,
     renews_wwid: bool = False,
+    settings: PairSettings | None = None,
+    is_stretched: bool = False,
 ) -> PairEpoch:
     """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
     ``joins_group`` is True if a CREATE would add a stretched pair to a group that has other pairs. With
-    ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). Raises PairRefused.
+    ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). ``settings`` are the configured
+    ones, which CREATE and CONFIGURE bring into force. Raises PairRefused.
     """
     committed = record.basis
     if request.expected_epoch and request.expected_epoch != committed.epoch:
@@ -132,12 +136,16 @@ def next_epoch(
         return replace(base, is_joining=committed.is_joining and not committed.arbiter)
     if request.verb is PairVerb.GROW:  # like a swap in PAIR, it keeps the arbiter
         return replace(base, arbiter=committed.arbiter, size_bytes=max(committed.size_bytes, request.size_bytes))
+    if request.verb is PairVerb.CONFIGURE:
+        assert settings is not None
+        return _configure_epoch(replace(base, arbiter=committed.arbiter), settings, is_stretched=is_stretched)
     if request.verb is PairVerb.HAND_OVER:
         if not record.can_hand_over(request.serial):
             raise PairRefused(Refusal.SUSPENDED_BY_ERROR, "the peer may lack acknowledged writes")
         return replace(base, p_serial=other_serial, source=Side.P_VOL)
     if request.verb is PairVerb.CREATE:
-        return _create_epoch(replace(base, is_joining=joins_group), committed, request, other_serial, volume_ids)
+        base = replace(base, is_joining=joins_group, settings=settings)
+        return _create_epoch(base, committed, request, other_serial, volume_ids)
     if request.verb is PairVerb.DELETE:
         if not request.force:
             _check_can_delete(record)
@@ -158,7 +166,8 @@ def _should_arm(record: PairRecord, request: PairRequest) -> bool:
     if request.claim is not None:
         return False  # the late loser of this race would win too
     if record.committed.owner is not None:
-        return record.committed.should_arm and request.verb is PairVerb.GROW  # in sync, the owner can renew again
+        # After a resync, the owner can renew again.
+        return record.committed.should_arm and request.verb in (PairVerb.GROW, PairVerb.CONFIGURE)
     return _is_in_service(record, request)
 
 
@@ -264,6 +273,13 @@ def _create_epoch(
     return replace(
         base, p_serial=p_serial, state=state, source=Side.P_VOL, fence=fence, owner=None, wwid=wwid, wwid_holder=""
     )
+
+
+def _configure_epoch(base: PairEpoch, settings: PairSettings, *, is_stretched: bool) -> PairEpoch:
+    """Return ``base`` with new settings. A stretched pair leaves the arbiter to its old group, and joins the new."""
+    old = base.settings or settings
+    value = replace(base, settings=settings, fence=base.fence if settings.fence is old.fence else settings.fence)
+    return replace(value, arbiter="", is_joining=True) if is_stretched and settings.group != old.group else value
 
 
 def _p_vol_lacks_data(record: PairRecord) -> bool:
@@ -373,6 +389,7 @@ def make_takeover_epoch(
         size_bytes=record.required_bytes,
         is_restored=restores or record.has_restored(request.serial),
         has_new_wwid=not keeps_wwid or committed.has_new_wwid,
+        settings=committed.settings,
     )
 
 
@@ -472,7 +489,7 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
             return refusal is Refusal.ALREADY_SUSPENDED
         case PairVerb.RESYNC | PairVerb.RECOVER:
             return refusal in (Refusal.COPYING, Refusal.MIRRORING)
-        case PairVerb.DELETE | PairVerb.SELECT_ARBITER | PairVerb.GROW:
+        case PairVerb.DELETE | PairVerb.SELECT_ARBITER | PairVerb.GROW | PairVerb.CONFIGURE:
             return False
         case PairVerb.HAND_OVER:  # P-VOLs move together or not at all
             return role is PairRole.S_VOL and state is not PairState.PAIR
@@ -487,7 +504,7 @@ def _accepts_writes_alone(record: PairRecord) -> bool:
     committed = record.committed
     has_arbiter = committed.arbiter or (record.prepared is not None and record.prepared.arbiter)
     is_blocked = has_arbiter or record.may_lack_data(committed.p_serial)
-    return committed.effective_fence is FenceLevel.NEVER and not is_blocked
+    return record.effective_fence is FenceLevel.NEVER and not is_blocked
 
 
 def common_leader(records: RecordsByPair, serials: Iterable[str]) -> str:

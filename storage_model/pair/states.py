@@ -96,6 +96,7 @@ class PairVerb(Enum):
     SELECT_ARBITER = "select_arbiter"
     HAND_OVER = "hand_over"
     GROW = "grow"
+    CONFIGURE = "configure"
 
     def describe(self, sites: SiteNames) -> str:
         """Return the name of the operation for the log."""
@@ -108,6 +109,7 @@ class PairVerb(Enum):
             PairVerb.SELECT_ARBITER: "arbiter selection",
             PairVerb.HAND_OVER: f"handover to {sites.peer}",
             PairVerb.GROW: "growth",
+            PairVerb.CONFIGURE: "change of settings",
         }
         return descriptions.get(self, self.value)
 
@@ -289,6 +291,16 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
     ((_S, _PAIR), PairVerb.GROW): Refusal.IS_S_VOL,
     ((_S, _PSUS), PairVerb.GROW): Refusal.IS_S_VOL,
     ((_S, _PSUE), PairVerb.GROW): Refusal.IS_S_VOL,
+    # The P-VOL's array changes the group, the fence level or the read mode, and only while the replicas are in sync.
+    (_SMPL, PairVerb.CONFIGURE): Refusal.NOT_PAIRED,
+    ((_P, _COPY), PairVerb.CONFIGURE): Refusal.COPYING,
+    ((_P, _PAIR), PairVerb.CONFIGURE): (_P, _PAIR),
+    ((_P, _PSUS), PairVerb.CONFIGURE): Refusal.ALREADY_SUSPENDED,
+    ((_P, _PSUE), PairVerb.CONFIGURE): Refusal.SUSPENDED_BY_ERROR,
+    ((_S, _COPY), PairVerb.CONFIGURE): Refusal.IS_S_VOL,
+    ((_S, _PAIR), PairVerb.CONFIGURE): Refusal.IS_S_VOL,
+    ((_S, _PSUS), PairVerb.CONFIGURE): Refusal.IS_S_VOL,
+    ((_S, _PSUE), PairVerb.CONFIGURE): Refusal.IS_S_VOL,
     # A forced takeover replaces the peer's vote, and is allowed only while the pair is suspended. At a P-VOL, it
     # unblocks the writes that the fence level rejects.
     (_SMPL, PairVerb.TAKEOVER): Refusal.NOT_PAIRED,

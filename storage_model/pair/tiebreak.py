@@ -111,4 +111,6 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
         return record.prepared
     newest = replace(record, committed=record.prepared or record.committed)
     value = make_takeover_epoch(newest, PairRequest(PairVerb.TAKEOVER, serial), other_serial=other_serial)
+    # A pair that was leaving for another group is no member of it, because that group may continue at the peer.
+    value = replace(value, is_joining=newest.committed.is_joining and not newest.committed.arbiter)
     return replace(value, epoch=number, is_forced=False, arbiter=" ".join(possible_arbiters(record)))

@@ -11,6 +11,7 @@ from msgspec import Meta
 from storage_model.errors import RemoteProtocolError
 from storage_model.formats import JsonText, Message, required
 from storage_model.pair.generation import Generation
+from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import Frame, FrameType, Payload
 from storage_model.release import Release
@@ -34,10 +35,10 @@ class AdvertisedPair(Message, omit_defaults=True, frozen=True):
     """The description of one configured pair that an array sends to its peer in a HELLO or PAIRS frame.
 
     ``ldev`` is the sender's number for its volume, and ``volume_id`` is that volume's own identity, outside the pair.
-    The other fields are the pair's settings. ``group`` is the consistency group's name. ``fence`` is the fence
-    level for a newly created pair. ``stretched`` means active/active: hosts write at both arrays. ``leased`` means that
-    reads are served under a lease, without confirmation from the peer. ``physical`` is the physical block length in
-    bytes, or 0 if it equals ``block_length``.
+    The other fields are its configuration. ``group`` is the consistency group's name, and ``fence`` the fence
+    level. ``stretched`` means active/active: hosts write at both arrays. ``leased`` means that reads are served under a
+    lease, without confirmation from the peer. ``physical`` is the physical block length in bytes, or 0 if it equals
+    ``block_length``. ``old_group`` is the group that has the pair, if its change to ``group`` is not complete.
     """
 
     name: str
@@ -52,6 +53,17 @@ class AdvertisedPair(Message, omit_defaults=True, frozen=True):
     leased: bool = False
     thin: bool = True
     physical: int = 0
+    old_group: str | None = None
+
+    @property
+    def settings(self) -> PairSettings:
+        """The settings with which the sender is configured."""
+        return PairSettings(self.group, self.fence, self.leased)
+
+    @property
+    def present_group(self) -> str:
+        """The consistency group in which the sender has the pair now."""
+        return self.group if self.old_group is None else self.old_group
 
 
 class Hello(Payload, frozen=True):

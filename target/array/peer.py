@@ -205,10 +205,10 @@ class Peer:
         return () if self._peer_pairs is None else tuple(sorted(self.controls.keys() - self._peer_pairs.keys()))
 
     def lacks_counterpart(self, name: str) -> bool:
-        """Return True if the connected peer does not have the local pair ``name``, or has it in another group."""
+        """Return True if the connected peer does not have the local pair ``name``, or may not connect it."""
         if self._peer_pairs is None:
             return False
-        return name not in self._peer_pairs or self._peer_pairs[name].group != self.controls[name].group.name
+        return not self.controls[name].pair.handshake.is_counterpart(self._peer_pairs.get(name))
 
     @property
     def pairs_only_at_peer(self) -> tuple[str, ...]:
@@ -265,7 +265,7 @@ class Peer:
         If the link is up, also repeat their handshakes, and those of the groups' disconnected pairs, which the change
         may allow to connect. The connected pairs are not disturbed.
         """
-        replicas = (replica for replica in self.replicas if replica.identity.group in groups)
+        replicas = (replica for replica in self.replicas if replica.group.name in groups)
         changed = {*changed, *(replica.identity.name for replica in replicas if not replica.is_connected)}
         if any(replica.identity.is_stretched for replica in self.replicas):
             self.first_contact.use_witness()
@@ -283,6 +283,11 @@ class Peer:
         Call this after adding the pairs and before starting them.
         """
         await self._failover.watch(self.groups, self._config.peer_serial)
+
+    async def on_regrouped(self) -> None:
+        """Handle the move of a pair to another consistency group, which may be new."""
+        await self.enable_failover()
+        self.link.advertise_pairs(())
 
     async def prepare(self) -> None:
         """Start the hold before the first contact, and bind the link's address. Raises UserError."""
@@ -510,15 +515,15 @@ class Peer:
         self.publish_facts(self._published_facts)
 
     def _on_pairs_advertised(self, pairs: Mapping[str, AdvertisedPair], changed: Collection[str]) -> None:
-        """Handle a PAIRS frame. A pair that is not among the ``changed`` ones stays connected, but may have grown."""
+        """Handle a PAIRS frame. A pair that is not among the ``changed`` ones stays connected, but may differ now."""
         before, self._peer_pairs = self._peer_pairs or {}, pairs
         self._barrier.run_first(self._restart_handshakes(changed))
         for name, control in self.controls.items():
             if name in changed or name not in pairs or pairs[name] == before.get(name):
                 continue
-            control.growth.on_peer_resized(pairs[name])
+            control.on_advertised(pairs[name])
             if control.pair.handshake.reject_reason:  # the peer's volume may have been too small
-                self.advertise([name], [control.replica.identity.group])
+                self.advertise([name], [control.group.name])
 
     async def _restart_handshakes(self, changed: Collection[str]) -> None:
         """Repeat the handshake for each pair that the peer has reconfigured.
@@ -548,7 +553,7 @@ class Peer:
     def _is_dispensable(self, ldev: int) -> bool:
         """Return True if the peer accepts writes without this replica, as in every stretched pair."""
         control = self._by_ldev.get(ldev)
-        return control is not None and control.replica.record.committed.effective_fence is FenceLevel.NEVER
+        return control is not None and control.replica.record.effective_fence is FenceLevel.NEVER
 
     def _on_write_stalled(self, ldev: int) -> None:
         if control := self._by_ldev.get(ldev):

@@ -291,6 +291,9 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
         volumes.add(volume)
     for retained in changes.retained:
         volumes.update_visibility(retained)
+    for pair in config.pairs:
+        if (served := volumes[pair.volume].pair) is not None:
+            await served.configure(pair)
     _apply_settings(array, old, {each.lun for each in changes.retained})
     await volumes.revoke_exports(array.portal.access.rules, old_rules)
     await volumes.record_files()

@@ -104,6 +104,8 @@ def make_assembly(storage: Storage, server: DeviceServer, snapshots: ArraySnapsh
         sleep=asyncio.sleep,
         wait_for=_wait_shielded,
         run_in_thread=asyncio.to_thread,
+        find_group=peer.find_group,
+        on_regrouped=peer.on_regrouped,
     )
 
 
@@ -151,7 +153,6 @@ class ServedPair:
                 record,
                 DirtyRegions(bitmap, self._bitmap_file),
                 unit=unit,
-                group=peer.find_group(config.group) or assembly.create_group(config.group),
                 throttle=throttle,
                 is_busy=lambda replica: _may_have_lost_writes(replica) or is_reloading(),
                 on_changed=self._on_replica_changed,
@@ -217,6 +218,18 @@ class ServedPair:
         if hold.is_brief:
             return Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait)
         return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED)
+
+    async def configure(self, config: PairConfig) -> None:
+        """Take the new settings of ``config``, which come into force once the peer has them too."""
+        control, before = self.control, self.config
+        self.config = config
+        if config.settings == before.settings:
+            return
+        control.settings.configure(config.settings)
+        is_unpaired = control.replica.role is PairRole.SMPL
+        if is_unpaired:  # its handshake depends on the settings
+            await control.settings.wait_for_move()
+        self.peer.advertise([config.name] if is_unpaired else (), ())
 
     async def grow(self, size_bytes: int) -> None:
         """Extend the bitmap file, and then the local store, to ``size_bytes``. Raises UserError."""

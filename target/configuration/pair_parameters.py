@@ -34,7 +34,6 @@ class PairParameters(Stored, frozen=True):
     group: str
     peer_serial: str
     stretched: bool = required(False)
-    reads: str = required("confirmed")
     provisioning: str = required("thin")
     physical: int = required(512)
 
@@ -61,7 +60,6 @@ def configured_parameters(
         pair.group,
         "" if config.remote_copy is None else config.remote_copy.peer_serial,
         pair.is_stretched,
-        "lease" if pair.uses_read_lease else "confirmed",
         "thin" if volume.thin else "full",
         volume.physical_block_length or volume.block_length,
     )

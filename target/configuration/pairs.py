@@ -10,6 +10,7 @@ from storage_model.errors import UserError
 from storage_model.management.catalog import Mode
 from storage_model.management.groups import Member
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
+from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
 from target.configuration.schema import (
     ALWAYS_SHOWN,
@@ -34,13 +35,13 @@ _READS = one_of({"confirmed": False, "lease": True})
 
 
 class PairConfig(Table, frozen=True, kw_only=True):
-    """One pair. A reload applies a change of any key except ``copy_rate`` by attaching the pair again."""
+    """One pair. A reload changes ``group``, ``fence``, ``reads`` and ``copy_rate`` while the pair is mirroring."""
 
     name: Annotated[str, NAME]
     """The pair's name, the same at both arrays."""
     volume: str
     """The name of the local volume."""
-    group: Annotated[str, NAME, RecordedAs("group")]
+    group: Annotated[str, NAME]
     """The [consistency group](replication.md#consistency-groups). Default: same as `name`."""
     fence: Annotated[FenceLevel, Converted(_parse_fence, lambda level: level.name.lower())] = FenceLevel.NEVER
     """The [fence level](replication.md#fence-levels): `"never"`, `"status"` or `"data"`. It applies to writes, and does
@@ -50,8 +51,12 @@ class PairConfig(Table, frozen=True, kw_only=True):
     is_stretched: Annotated[bool, ALWAYS_SHOWN, RecordedAs("stretched")] = field(name="active_active", default=False)
     """Whether the pair is [active/active](active-active.md). It must be the same for all pairs of a group, and requires
     fence level `"never"`."""
-    uses_read_lease: Annotated[bool, _READS, RecordedAs("reads")] = field(name="reads", default=False)
+    uses_read_lease: Annotated[bool, _READS] = field(name="reads", default=False)
     """The [read mode](active-active.md#read-modes) of an active/active pair: `"confirmed"` or `"lease"`."""
+
+    @property
+    def settings(self) -> PairSettings:
+        return PairSettings(self.group, self.fence, self.uses_read_lease)
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:

@@ -70,8 +70,8 @@ def omit_moved_volumes(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
 class PairChanges:
     """The pairs that a reload attaches (``added``) and detaches (``removed``).
 
-    A pair whose settings have changed is in both ``added`` and ``removed``. The other pairs of its consistency group
-    keep running.
+    A pair whose volume or mode has changed is in both ``added`` and ``removed``. The other pairs of its consistency
+    group keep running.
     """
 
     added: tuple[PairConfig, ...]
@@ -79,10 +79,10 @@ class PairChanges:
 
 
 def pair_changes(old: ArrayConfig, new: ArrayConfig) -> PairChanges:
-    """Compare the pairs of two configurations, ignoring copy rates."""
-    before, after = ({pair.name: replace(pair, copy_rate=None) for pair in config.pairs} for config in (old, new))
-    pairs = {*before.values(), *after.values()}
-    names = {pair.name for pair in pairs if before.get(pair.name) != after.get(pair.name)}
+    """Compare the pairs of two configurations, ignoring the keys that change without detaching a pair."""
+    before = {(pair.name, pair.volume, pair.is_stretched) for pair in old.pairs}
+    after = {(pair.name, pair.volume, pair.is_stretched) for pair in new.pairs}
+    names = {name for name, _, _ in before ^ after}
     added, removed = (tuple(pair for pair in config.pairs if pair.name in names) for config in (new, old))
     return PairChanges(added, removed)
 

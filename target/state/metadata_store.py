@@ -495,7 +495,8 @@ class MetadataStore:
                 pair, original = self._decode_record(name, record), PairParameters.decode(parameters)
                 # Either volume may be larger than the pair.
                 size_bytes = max(pair.required_bytes, pair.grown_bytes) or original.size_bytes
-                known[str(name)] = StoredPair(pair.state, replace(original, size_bytes=size_bytes))
+                group = (pair.settings or original).group
+                known[str(name)] = StoredPair(pair.state, replace(original, size_bytes=size_bytes, group=group))
             except ValueError as error:
                 raise self._unreadable_error(f"the metadata of pair {name}", error) from None
         return known

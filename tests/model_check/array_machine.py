@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
-from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.record import PairEpoch, PairRecord, PairSettings
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.protocol.hello_frames import AdvertisedPair
@@ -77,6 +77,8 @@ class DiskImage:
     """The persisted witness generation."""
     reservations: tuple[str, ...] = ()
     """The encoded reservation record of a stretched quorum volume: the committed update, then any prepared one."""
+    settings: PairSettings | None = None
+    """The configuration of the first pair, if an operator has changed it."""
 
     @property
     def pairs(self) -> "tuple[DiskImage, ...]":
@@ -220,7 +222,6 @@ class _Member:
         lun: int,
         identity: PairIdentity,
         image: DiskImage,
-        group: PairGroup,
         array: "ArrayMachine",
         assembly: PairAssembly,
     ) -> None:
@@ -237,7 +238,6 @@ class _Member:
             image.record,
             DirtyRegions(bitmap, self),
             unit=self.unit,
-            group=group,
             throttle=Throttle(sleep=array.pass_time),
             is_busy=lambda replica: False,
             on_changed=_do_nothing,
@@ -289,6 +289,8 @@ class ArrayMachine:
     ) -> None:
         self.loop = SteppedLoop.make()
         self.site = site
+        self._grouped = grouped
+        self._recovers = recovers
         self.records = dict(zip(PAIRS, image.records, strict=False))
         self.pending_save: tuple[dict[str, PairRecord], Future[None]] | None = None
         self.waiting: list[Future[None]] = []
@@ -302,7 +304,7 @@ class ArrayMachine:
         asyncio.events._set_running_loop(self.loop)
         try:
             self.link = LinkEnd(self.loop, self.carry)
-            self._make_pairs(image, fence, grouped, recovers=recovers)
+            self._make_pairs(image, fence)
         finally:
             asyncio.events._set_running_loop(None)
         first = self.members[PAIRS[0]]
@@ -320,10 +322,10 @@ class ArrayMachine:
         self.starting = self._spawn(self._start())
         self.loop.run_until_quiet()
 
-    def _make_pairs(self, image: DiskImage, fence: FenceLevel, grouped: int, *, recovers: bool) -> None:
+    def _make_pairs(self, image: DiskImage, fence: FenceLevel) -> None:
         units: dict[int, LogicalUnit] = {}
         self.server = DeviceServer(units)
-        assembly = PairAssembly(
+        self._assembly = PairAssembly(
             store=self,
             server=self.server,
             link=self.link,
@@ -333,20 +335,30 @@ class ArrayMachine:
             sleep=self.pass_time,
             wait_for=self._wait_within,
             run_in_thread=ReplicaHooks().run_in_thread,
+            find_group=self._get_group,
+            on_regrouped=self.on_regrouped,
         )
-        self.groups = [assembly.create_group(GROUP)] if grouped else []
+        self.groups: list[PairGroup] = []
         self.members: dict[str, _Member] = {}
         for lun, (name, each) in enumerate(zip(PAIRS, image.pairs, strict=False)):
-            if lun >= grouped:
-                self.groups.append(assembly.create_group(""))
-            self.members[name] = _Member(lun, self.identity(name, lun, fence), each, self.groups[-1], self, assembly)
+            self.members[name] = _Member(lun, self.identity(name, lun, fence), each, self, self._assembly)
             units[lun] = self.members[name].unit
+
+    def _get_group(self, name: str) -> PairGroup:
         for group in self.groups:
-            group.replicas.images = None
-            group.auto_resync.backoff = NoBackoff(self.pass_time)
-            vars(group.auto_resync).update(_must_queue=_never)  # these scopes cannot fill the resync queue
-            if not recovers:
-                vars(group.auto_resync).update(start=_do_nothing)
+            if group.name == name:
+                return group
+        group = self._assembly.create_group(name)
+        self.groups.append(group)
+        group.replicas.images = None
+        group.auto_resync.backoff = NoBackoff(self.pass_time)
+        vars(group.auto_resync).update(_must_queue=_never)  # these scopes cannot fill the resync queue
+        if not self._recovers:
+            vars(group.auto_resync).update(start=_do_nothing)
+        return group
+
+    async def on_regrouped(self) -> None:
+        raise AssertionError("the scope has no change of group")
 
     async def pass_time(self, seconds: float) -> None:
         """Implement the product's ``sleep``. It ends at once."""
@@ -366,7 +378,8 @@ class ArrayMachine:
     def identity(self, name: str, lun: int, fence: FenceLevel) -> PairIdentity:
         """Return the configured identity of a pair."""
         site = self.site
-        return PairIdentity(name, "", name, SERIALS[site], SERIALS[1 - site], ldev(lun, site), lun == LUN, fence)
+        group = GROUP if lun < self._grouped else name
+        return PairIdentity(name, group, name, SERIALS[site], SERIALS[1 - site], ldev(lun, site), lun == LUN, fence)
 
     async def _start(self) -> None:
         for member in self.members.values():
@@ -416,22 +429,26 @@ class ArrayMachine:
         self._meet()
 
     def _meet(self) -> None:
-        advertised = {
+        advertised = self.list_peer_pairs()
+        for group in self.groups:
+            group.on_link_up(advertised)
+
+    def list_peer_pairs(self) -> dict[str, AdvertisedPair]:
+        """Return the pairs in the peer's HELLO. Both arrays have the same configuration."""
+        return {
             name: AdvertisedPair(
                 name,
                 ldev(member.unit.lun, 1 - self.site),
                 BLOCK,
                 BLOCK,
                 member.replica.identity.is_quorum,
-                member.control.group.name,
+                member.replica.identity.group,
                 member.replica.identity.fence,
                 stretched=member.replica.identity.is_stretched,
                 leased=member.replica.identity.uses_leases,
             )
             for name, member in self.members.items()
         }
-        for group in self.groups:
-            group.on_link_up(advertised)
 
     def link_lost(self) -> None:
         """Handle the loss of the connection at this end."""

@@ -32,7 +32,7 @@ from typing import Any, cast
 
 _OPAQUE = frozenset(
     "SteppedLoop Logger LogicalUnit DeviceServer ArrayMachine StretchedArray MarkedArray HostMachine Context "
-    "ArmingArray OperatedArray TimerHandle".split()
+    "ArmingArray OperatedArray ReconfiguredArray TimerHandle".split()
 )
 """Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""
 _IGNORED_ATTRIBUTES = {

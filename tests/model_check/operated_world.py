@@ -1,6 +1,7 @@
 """The system model and the invariants for stretched pairs and groups that operators change or stop."""
 
 from collections.abc import Iterator
+from itertools import combinations
 
 from storage_model.pair.states import PairState
 from tests.model_check.array_machine import SERIALS, Output
@@ -148,14 +149,24 @@ class OperatedChecker(StretchedChecker):
         super().check_state(before, after)
         if not after.beyond.is_warned and _shared_wwid(self._stretched, after):
             raise InvariantViolated("W1: both arrays accept writes to one WWID without each other")
-        for site in (0, 1):
-            records = self._world.view(after, site).image.records
-            if len({record.committed.role_at(SERIALS[site]) for record in records}) > 1:
-                raise InvariantViolated(f"I9: the pairs of the group have different roles at array {'AB'[site]}")
+        self._check_groups(after)
         self._check_durable(after)
         self._check_planned_stop(after)
         if after.beyond.is_forced and not any(after.ends) and self._looks_out:
             self._liveness.check_force_is_published(after)
+
+    def _check_groups(self, state: State) -> None:
+        """Check that the members of a group have one role at each array, and that no two groups share an arbiter."""
+        for site in (0, 1):
+            epochs = [record.committed for record in self._world.view(state, site).image.records]
+            for one, other in combinations(epochs, 2):
+                is_same_group = (one.settings and one.settings.group) == (other.settings and other.settings.group)
+                are_members = is_same_group and not (one.is_joining or other.is_joining)
+                if are_members and one.role_at(SERIALS[site]) is not other.role_at(SERIALS[site]):
+                    raise InvariantViolated(f"I9: the pairs of the group have different roles at array {'AB'[site]}")
+                is_shared = one.state is other.state is PairState.PAIR and one.arbiter == other.arbiter != ""
+                if is_shared and not is_same_group:
+                    raise InvariantViolated(f"I9: two groups have the same arbiter at array {'AB'[site]}")
 
     def _check_durable(self, state: State) -> None:
         for site in (0, 1):

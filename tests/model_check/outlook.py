@@ -19,8 +19,8 @@ _ROUNDS = 40
 """Maximum number of rounds in which sleeping tasks are woken."""
 _EVENTS = 2_000
 """Maximum number of events in a run. The longest correct run has about 200."""
-_TASKS = 4
-"""Maximum number of sleeping tasks per array: tiebreak, arbiter selection, automatic resync and a quorum challenge."""
+_TASKS = 8
+"""Maximum number of sleeping tasks per array: for two groups, tiebreak, arbiter selection, resync and one more."""
 
 
 class LastingFaults(NamedTuple):

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
-from storage_model.pair.record import Owner, PairEpoch, PairRecord
+from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairSettings
 from storage_model.pair.states import FenceLevel, PairState, Side
-from tests.model_check.array_machine import SERIALS, DiskImage, nexus_of
+from tests.model_check.array_machine import GROUP, PAIRS, SERIALS, DiskImage, nexus_of
 
 FIRST_EPOCH = 2
 
@@ -85,6 +85,8 @@ class Budget:
     """An array sends a heartbeat, which grants the peer a lease. A nonzero value enables leased reads."""
     detours: int = 0
     """A host times out a write. The next write, on the path to the other array, counts as its retry."""
+    changes: int = 0
+    """Both arrays are reloaded with ``Scope.change``."""
 
     def counts(self) -> tuple[int, ...]:
         return tuple(getattr(self, name) for name in KINDS)
@@ -144,6 +146,8 @@ class Scope:
     """Liveness is checked from one in this many states. Checking all states takes five sixths of the time."""
     only: tuple[str, ...] = ()
     """The only command that each host may send, for stretched pairs and in scopes with challenges."""
+    change: PairSettings | None = None
+    """The new settings of the first pair, for operated scopes."""
     hosts: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -186,6 +190,13 @@ class Scope:
         epochs = [epoch, *[replace(epoch, owner=None)] * (self.pairs - 1)]
         if self.operated:
             epochs = [replace(each, wwid=volume_id(lun, 0)) for lun, each in enumerate(epochs)]
+        if self.change is not None:
+            groups = [GROUP if lun < self.grouped else name for lun, name in enumerate(PAIRS)]
+            uses_leases = bool(self.budget.pings) and not self.change.uses_leases
+            epochs = [
+                replace(each, arbiter=f"first-{group}", settings=PairSettings(group, uses_leases=uses_leases))
+                for group, each in zip(groups, epochs, strict=False)
+            ]
         first, *others = (DiskImage(replace(record, committed=each)) for each in epochs)
         return replace(first, others=tuple(others))
 
@@ -416,6 +427,18 @@ _OPERATED = (
               commands=_WRITE_AT_A),
     _operated("bad-saves-swap", "a state directory fails during a planned takeover", Budget(bad_saves=1, swaps=1)),
     _operated("bad-saves-cut", "the link breaks, and a state directory fails", Budget(bad_saves=1, cuts=1), 52),
+    _operated("regroup-cut", "a pair leaves its group, and the link breaks", Budget(changes=1, cuts=1), 26,
+              group=True, change=PairSettings("new"), outlooks=16),
+    _operated("regroup-crash", "a pair leaves its group, and an array crashes", Budget(changes=1, crashes=1), 22,
+              group=True, change=PairSettings("new"), outlooks=16),
+    _operated("regroup-write", "a host at B writes while its pair gets a new group", Budget(changes=1, writes=1),
+              commands=("write at B",), change=PairSettings("new")),
+    _operated("regroup-join", "a pair moves to the group of another, and the link breaks", Budget(changes=1, cuts=1),
+              22, pairs=2, change=PairSettings(PAIRS[1]), outlooks=16),
+    _operated("reads-to-lease", "a pair starts to use leases, and the link breaks", Budget(changes=1, pings=2, cuts=1),
+              22, change=PairSettings(PAIRS[0], uses_leases=True)),
+    _operated("reads-from-lease", "a pair stops using leases, and the link breaks", Budget(changes=1, pings=2, cuts=1),
+              22, change=PairSettings(PAIRS[0])),
 )  # fmt: skip
 
 

@@ -12,6 +12,7 @@ from tests.model_check.arming_world import ArmingWorld
 from tests.model_check.audit import audit
 from tests.model_check.invariants import Checker
 from tests.model_check.operated_world import OperatedChecker, OperatedWorld
+from tests.model_check.reconfigured_world import ReconfiguredWorld
 from tests.model_check.scope import Scope
 from tests.model_check.state import State
 from tests.model_check.stretched_array import timeless
@@ -257,6 +258,8 @@ class Search:
 
 
 def _make_world(scope: Scope) -> World:
+    if scope.change is not None:
+        return ReconfiguredWorld(scope)
     if scope.stretched:
         return OperatedWorld(scope) if scope.operated else StretchedWorld(scope)
     return ArmingWorld(scope) if scope.has_challenges else World(scope)

@@ -20,6 +20,7 @@ from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
 from target.replication.control import auto_resync
+from target.replication.control.group import PairGroup
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.failover import arbiter_selection, monitor, tiebreak
 from target.replication.failover.forced_takeover import ForcedTakeover
@@ -154,11 +155,15 @@ class StretchedArray(ArrayMachine):
             self.link.scheduler = FullLinkScheduler(self.pass_time)
         self.server.transports.append(self)
         for group in self.groups:
-            enable_failover(group, self, self.heartbeats, self.pass_time, self.can_save)
+            self.watch(group)
             if self._lost_power:
                 await fence_unless_clean(group.replicas, SERIALS[1 - self.site])
         self._lost_power = False
         await super()._start()
+
+    def watch(self, group: PairGroup) -> None:
+        """Enable failover for ``group``."""
+        enable_failover(group, self, self.heartbeats, self.pass_time, self.can_save)
 
     # ----------------------------------------------------------------------------------------------------------- inputs
 

@@ -9,7 +9,7 @@ from typing import Any
 from storage_model.nexus import ITNexus
 from storage_model.pair import request as pair_request
 from storage_model.pair import tiebreak as agreed
-from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.record import PairEpoch, PairRecord, PairSettings
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.forward_frames import ForwardedOutcome
@@ -64,6 +64,15 @@ def _queued_writes_overtake() -> Patches:
         return self.acquire_shared_nowait(first, end)
 
     return [(BlockRangeLock, "acquire_exclusive", acquire)]
+
+
+def _arbiter_moves_along() -> Patches:
+    original = pair_request._configure_epoch
+
+    def configure(base: PairEpoch, settings: PairSettings, *, is_stretched: bool) -> PairEpoch:
+        return original(base, settings, is_stretched=False)
+
+    return [(pair_request, "_configure_epoch", configure)]
 
 
 def _silence_is_consent() -> Patches:
@@ -415,4 +424,8 @@ STRETCHED = (
             lambda: [(ForcedTakeover, "_publish", _does_nothing)]),
     Mutant("stop-without-handover", "a planned stop leaves the P-VOL at the stopped array",
             SCOPES["planned-stop-blind"], lambda: [(PairGroup, "hand_over", _does_nothing)]),
+    Mutant("arbiter-moves-along", "a pair takes the arbiter of its old group to the new one", SCOPES["regroup-cut"],
+            _arbiter_moves_along),
+    Mutant("prepared-lease-ignored", "an array takes over although its peer may have committed the use of leases",
+            SCOPES["reads-to-lease"], lambda: [(PairRecord, "prepared_settings", None)]),
 )  # fmt: skip

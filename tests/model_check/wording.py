@@ -153,6 +153,7 @@ _PLAIN = {
     "fail_saves": "writes to the state directory of array {site} start failing",
     "repair": "the state directory of array {site} is repaired",
     "retry_resync": "array {site} retries the automatic resync",
+    "configure": "both arrays are reloaded with new settings",
     "stop": "array {site} begins a planned stop",
     "exit": "array {site} exits and restarts",
     "ping": "array {site} sends a heartbeat",

@@ -26,7 +26,7 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.volume import VolumeError
 from target.replication.control.pair import Pair
-from target.replication.control.requests import Requests
+from target.replication.control.requests import PairRequester
 from target.replication.link.interface import LinkDown
 
 log = logging.getLogger("pairvol.pair")
@@ -35,10 +35,10 @@ log = logging.getLogger("pairvol.pair")
 class Arming:
     """The challenge of one quorum disk's owner, and the request that arms the disk. It is idle for other pairs."""
 
-    def __init__(self, pair: Pair, requests: Requests) -> None:
+    def __init__(self, pair: Pair, submit: PairRequester) -> None:
         self._replica = pair.replica
         self._tasks = pair.tasks
-        self._requests = requests
+        self._submit = submit
         self._owner = pair.replica.record.committed.owner
         self._won_epoch = 0
         """The latest epoch in which the owner is known to have won or renewed."""
@@ -137,7 +137,7 @@ class Arming:
         replica = self._replica
         request = PairRequest(PairVerb.SPLIT, replica.identity.serial, replica.record.committed.epoch, should_arm=True)
         with suppress(PairRefused, VolumeError):  # Requests has logged the cause
-            await self._requests.request(replica.identity.name, request, lambda: self.is_due)
+            await self._submit(request, lambda: self.is_due)
             return
         if self.is_due:
             await replica.copy.throttle.sleep(ARMING_RETRY_SECONDS)

@@ -54,6 +54,14 @@ class PairAssembly:
     sleep: Sleep
     wait_for: WaitWithTimeout[Any]
     run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]
+    find_group: Callable[[str], PairGroup | None]
+    """Returns the consistency group of a name, or None if it has no pairs."""
+    on_regrouped: Callable[[], Awaitable[None]]
+    """Enables failover for any new group, and advertises the pairs. It is awaited after a pair has changed groups."""
+
+    def get_group(self, name: str) -> PairGroup:
+        """Return the consistency group ``name``, which is created if it has no pairs."""
+        return self.find_group(name) or self.create_group(name)
 
     def create_group(self, name: str) -> PairGroup:
         """Return a new, empty consistency group."""
@@ -67,17 +75,17 @@ class PairAssembly:
         dirty: DirtyRegions,
         *,
         unit: LogicalUnit,
-        group: PairGroup,
         throttle: Throttle,
         is_busy: Callable[[Replica], bool],
         on_changed: Callable[[Replica], None],
     ) -> PairControl:
-        """Build a replica on ``volume`` in ``group``, and route the I/O and reservations of ``unit`` through it.
+        """Build a replica on ``volume`` in its group, and route the I/O and reservations of ``unit`` through it.
 
         Returns the pair's control, which the caller starts. Mirroring does not start while ``is_busy`` returns True, or
         while the unit is sanitized, formatted or restored. ``on_changed`` is called after the pair's state has changed.
         """
         server = self.server
+        group = self.get_group((record.settings or identity).group)
         hooks = ReplicaHooks(
             is_busy=lambda: unit.operation is not None or unit.is_restoring or is_busy(replica),
             has_peer_paths=self._has_peer_paths,
@@ -107,7 +115,7 @@ class PairAssembly:
         )
         stored = self.store.load_pair_reservation(identity.name)
         reservations = PairReservations(replica, stored, self.store, LocalReservations(server, unit))
-        control = PairControl(replica, group, reservations, PeerCommands(server, unit))
+        control = PairControl(replica, group, reservations, PeerCommands(server, unit), self.get_group, self.on_regrouped)
         unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
         return control

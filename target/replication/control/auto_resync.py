@@ -110,7 +110,7 @@ def _serves_hosts_alone(replica: Replica) -> bool:
     return (
         replica.role is PairRole.P_VOL
         and replica.current.write is WriteMode.LOCAL
-        and replica.record.committed.effective_fence is not FenceLevel.DATA
+        and replica.record.effective_fence is not FenceLevel.DATA
         and not (replica.is_fetching or replica.group.is_yielding)
     )
 

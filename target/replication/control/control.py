@@ -26,6 +26,7 @@ from target.replication.control.messages import encode_refusal
 from target.replication.control.pair import Pair, PairedUnit, check_pairable
 from target.replication.control.quorum_owner import QuorumOwner
 from target.replication.control.reservations import RESERVATION_FRAMES, PairReservations
+from target.replication.control.settings_change import SettingsChange
 from target.replication.data_path import host_access
 from target.replication.data_path.confirmed_reads import handle_confirm
 from target.replication.data_path.copy_report import handle_report
@@ -112,18 +113,34 @@ async def _query_peer(replica: Replica) -> Usage:
 class PairControl:
     """The facade of one pair: implements ``PairCoordinator`` for the LU and dispatches the pair's link frames."""
 
-    def __init__(self, replica: Replica, group: PairGroup, reservations: PairReservations, unit: PairedUnit) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        group: PairGroup,
+        reservations: PairReservations,
+        unit: PairedUnit,
+        get_group: Callable[[str], PairGroup],
+        on_regrouped: Callable[[], Awaitable[None]],
+    ) -> None:
         self.replica = replica
-        self.group = group
         self.reservations = reservations
         self.pair = Pair(replica, reservations, unit, group.wait_for)
         self.lu_sync = self.pair.lu_sync
-        self.quorum_owner = QuorumOwner(self.pair, group.requests, group.wait_for)
-        self.growth = Growth(self.pair, group.requests)
+        self.quorum_owner = QuorumOwner(self.pair, self._submit, group.wait_for)
+        self.growth = Growth(self.pair, self._submit)
+        self.settings = SettingsChange(self.pair, group, get_group, on_regrouped)
         self.forwarding = self.pair.forwarding
         self.before_resync: Callable[[PairControl, PairRequest], Awaitable[PairRequest]] | None = None
         """Awaited before an operator's resync that names its source, to accept a peer that has lost its state."""
         group.add(self.pair)
+
+    @property
+    def group(self) -> PairGroup:
+        """The consistency group that has the pair now."""
+        return self.settings.group
+
+    async def _submit(self, request: PairRequest, precondition: Callable[[], bool] | None = None) -> int:
+        return await self.group.requests.request(self.replica.identity.name, request, precondition)
 
     # PairCoordinator: called by the logical unit
 
@@ -140,7 +157,7 @@ class PairControl:
     @property
     def group_name(self) -> str:
         """The consistency group that the pair belongs to."""
-        return self.replica.identity.group
+        return self.group.name
 
     @property
     def replicates_reserve(self) -> bool:
@@ -200,6 +217,10 @@ class PairControl:
     def try_admit_write(self, length_bytes: int) -> bool:
         """Return True if a local write may start now: it is not replicated, or the link has space for it."""
         return not self.replica.is_mirror_source or self.replica.link.scheduler.try_admit(length_bytes)
+
+    def is_unchanged_since(self, epoch: int) -> bool:
+        """Return True if the access checks and the reads of a command that started in ``epoch`` are still valid."""
+        return self.pair.is_unchanged_since(epoch)
 
     def is_write_still_valid(self, epoch: int) -> bool:
         """Return True if a write that passed the access checks in ``epoch`` may still be applied.
@@ -345,7 +366,7 @@ class PairControl:
         if self.before_resync is not None and request.good_side is not Side.NONE and request.claim is None:
             request = await self.before_resync(self, request)
         if request.claim is None or request.verb is PairVerb.RELEASE:
-            return await self.group.requests.request(self.replica.identity.name, request, precondition)
+            return await self._submit(request, precondition)
         return await self.quorum_owner.claim(request)
 
     async def check_overwrite(self, request: PairRequest, requester: ITNexus) -> None:
@@ -392,14 +413,21 @@ class PairControl:
             volume.size_bytes,
             volume.block_length,
             identity.is_quorum,
-            self.group.name,
+            identity.group,
             identity.fence,
             identity.volume_id,
             identity.is_stretched,
             identity.uses_leases,
             identity.is_thin,
             identity.physical_block_length,
+            None if self.group.name == identity.group else self.group.name,
         )
+
+    def on_advertised(self, advertised: AdvertisedPair) -> None:
+        """Handle a new size or new settings of the peer's volume, without repeating the handshake."""
+        self.pair.handshake.on_advertised(advertised)
+        self.growth.on_peer_resized()
+        self.settings.start()
 
     async def on_link_down(self, reason: str) -> None:
         """Handle a link loss: suspend the pair (¶31), or start the tiebreak if it is failover-ready."""
@@ -425,6 +453,7 @@ class PairControl:
             await self.forwarding.handle_writes(frame)
             return
         if frame.type is FrameType.PAIR_STATUS:
+            await self.settings.wait_for_move()
             await self.group.handle_status(replica.identity.name, frame)
             return
         if frame.type is FrameType.COPY_REPORT:
@@ -434,7 +463,7 @@ class PairControl:
             await self.lu_sync.handle_state(frame)
             return
         if frame.type in (FrameType.PROPOSE, FrameType.REQUEST):
-            reply = await self.group.receive(replica.identity.name, frame)
+            reply = await self._handle_change(frame)
         elif frame.type is FrameType.READY:
             reply = await self._handle_ready(ReadyFlag(frame.flags))
         elif frame.type is FrameType.UNIT_CHANGE:
@@ -460,6 +489,13 @@ class PairControl:
         else:
             replica.link.send(reply)
 
+    async def _handle_change(self, frame: Frame) -> Frame:
+        """Answer PROPOSE or REQUEST. A vote for another group is sent after the move, on which the leader relies."""
+        reply = await self.group.receive(self.replica.identity.name, frame)
+        if not self.replica.is_leader:
+            await self.settings.wait_for_move()
+        return reply
+
     async def _handle_unit_change(self, change: UnitChange) -> Frame:
         if change.challenged_epoch is None:
             await self.lu_sync.handle_change(change)
@@ -484,6 +520,7 @@ class PairControl:
         suspended or, if it is failover-ready, starts a tiebreak.
         """
         self.quorum_owner.on_restart()
+        self.settings.start()
         if self.group.replicas.images is not None:
             self.group.replicas.images.start(self.replica)
         await self.replica.handle_link_loss("the array was restarted")

@@ -55,8 +55,9 @@ class PairGroup:
     """The control plane of one consistency group: requests, two-phase commit, reconnection and automatic resync.
 
     Each ``Replica`` joins ``replicas`` when it is constructed; its ``Pair`` is then passed to :meth:`add`. Unpaired
-    (SMPL) pairs can be added and removed while the others run. ``now`` returns Unix time in seconds.
-    ``snapshots`` holds the resync images, and has each replica's volume attached under ``PairIdentity.volume_name``.
+    (SMPL) pairs can be added and removed while the others run, and so can a pair whose epoch names another group.
+    ``now`` returns Unix time in seconds. ``snapshots`` holds the resync images, and has each replica's volume attached
+    under ``PairIdentity.volume_name``.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class PairGroup:
         resync_queue: ResyncQueue,
     ) -> None:
         self.name = name
-        self.replicas = ReplicaGroup(store, now, self)
+        self.replicas = ReplicaGroup(name, store, now, self)
         self.wait_for = wait_for
         self.pairs: dict[str, Pair] = {}
         self.votes = Votes(self.pairs, self.replicas)
@@ -107,7 +108,7 @@ class PairGroup:
         self._prepare_pair(pair)
 
     def remove(self, name: str) -> None:
-        """Remove a pair that has been retired (``PairControl.retire``) or never started."""
+        """Remove a pair that has been retired (``PairControl.retire``), has never started, or is leaving."""
         del self.pairs[name], self.replicas[name]
         self.replicas.changes.notify()
 

@@ -29,7 +29,7 @@ from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, FrameType, WriteFlag
 from storage_model.volume import UNMAP_PIECE_BYTES, VolumeError
 from target.replication.control.pair import Pair
-from target.replication.control.requests import Requests
+from target.replication.control.requests import PairRequester
 from target.replication.data_path.holes import (
     PeerDiskError,
     find_holes,
@@ -52,10 +52,10 @@ FLUSH_BYTES = 64 << 20
 class Growth:
     """The background task that enlarges one pair to the size of its smaller volume."""
 
-    def __init__(self, pair: Pair, requests: Requests) -> None:
+    def __init__(self, pair: Pair, submit: PairRequester) -> None:
         self._pair = pair
         self._replica = pair.replica
-        self._requests = requests
+        self._submit = submit
         self._task: Task[None] | None = None
         self._epoch = 0  # in which the running attempt began
         self._connection: AdvertisedPair | None = None  # likewise; each connection has its own object
@@ -93,9 +93,8 @@ class Growth:
             )
         self.start()
 
-    def on_peer_resized(self, advertised: AdvertisedPair) -> None:
-        """Handle a new size of the peer's volume."""
-        self._pair.handshake.on_advertised(advertised)
+    def on_peer_resized(self) -> None:
+        """Handle a new description of the peer's volume, which may have grown."""
         if self._replica.record.grown_bytes and not self._replica.is_connected:
             self._replica.send_status()
         self.start()
@@ -162,7 +161,7 @@ class Growth:
             await self._flush_peer()
             await replica.flush()
             request = PairRequest(PairVerb.GROW, replica.identity.serial, self._epoch, size_bytes=size_bytes)
-            await self._requests.request(replica.identity.name, request, self._can_grow)
+            await self._submit(request, self._can_grow)
         except (PeerDiskError, VolumeError) as error:
             self.problem = f"cannot grow to {size_bytes} bytes: {error}; check the disks and free space at both sites"
             if self.problem != self._logged_problem:

@@ -50,6 +50,23 @@ class Handshake:
         self._sent_grown_bytes = 0
         self._peer_epoch = PairEpoch()  # from the peer's last PAIR_STATUS
 
+    def is_counterpart(self, advertised: AdvertisedPair | None) -> bool:
+        """Return True if the peer's pair of the same name may connect to this one.
+
+        Only an unpaired volume needs the same group at the peer. The group of an existing pair is in its epoch.
+        """
+        if advertised is None:
+            return False
+        is_paired = self._replica.record.settings is not None
+        return is_paired or self._replica.identity.group in (advertised.group, advertised.present_group)
+
+    @property
+    def may_differ_in_group(self) -> bool:
+        """True if the arrays have the pair in different consistency groups, or may have before the next frame."""
+        replica, peer = self._replica, self.peer_pair
+        groups = {each.group for each in (replica.settings, replica.record.prepared_settings) if each is not None}
+        return peer is not None and {*groups, peer.present_group} != {replica.group.name}
+
     def on_link_up(self, advertised: AdvertisedPair | None) -> None:
         """Begin the handshake: check that the peer's volume matches the local one.
 
@@ -66,9 +83,16 @@ class Handshake:
                 self.peer_pair, self.reject_reason = None, difference
 
     def on_advertised(self, advertised: AdvertisedPair) -> None:
-        """Take the size of the peer's volume from a new description of it, without repeating the handshake."""
+        """Take the size and settings of the peer's volume from a new description, without repeating the handshake."""
         if self.peer_pair is not None:
-            self.peer_pair = replace(self.peer_pair, size_bytes=advertised.size_bytes)
+            self.peer_pair = replace(
+                self.peer_pair,
+                size_bytes=advertised.size_bytes,
+                group=advertised.group,
+                old_group=advertised.old_group,
+                fence=advertised.fence,
+                leased=advertised.leased,
+            )
 
     def on_link_down(self) -> None:
         """Mark the pair as disconnected."""
@@ -103,7 +127,7 @@ class Handshake:
     def volume_mismatch(self) -> str:
         """The first configuration key in which the peer's volume differs, with both values; empty if there is none.
 
-        Only a new pair needs equal sizes. Afterwards it is enough that each volume is as large as the pair.
+        Only a new pair needs equal sizes and read modes. Afterwards its epoch has both, and a volume may be larger.
         """
         replica, peer = self._replica, self.peer_pair
         if peer is None:
@@ -112,6 +136,7 @@ class Handshake:
         physical = identity.physical_block_length or volume.block_length
         required = replica.record.required_bytes
         sizes = (required, min(required, peer.size_bytes)) if required else (volume.size_bytes, peer.size_bytes)
+        leases = (identity.uses_leases, peer.leased) if replica.record.settings is None else (False, False)
         for key, local, remote in (
             ("size", *sizes),
             ("block", volume.block_length, peer.block_length),
@@ -119,7 +144,7 @@ class Handshake:
             ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.thin))),
             ("quorum", identity.is_quorum, peer.quorum),
             ("active_active", identity.is_stretched, peer.stretched),
-            ("reads", *("lease" if each else "confirmed" for each in (identity.uses_leases, peer.leased))),
+            ("reads", *("lease" if each else "confirmed" for each in leases)),
         ):
             if local != remote:
                 return f"{key} = {json.dumps(local)} here, {json.dumps(remote)} at {identity.peer_name}"

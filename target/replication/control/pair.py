@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Protocol
 
-from storage_model.pair.record import PairEpoch, PairRefused
+from storage_model.pair.record import PairEpoch, PairRefused, is_transparent
 from storage_model.pair.states import PairRole, PairState, Refusal
 from target.replication.control.handshake import Handshake
 from target.replication.control.host_hold import HoldableUnit
@@ -46,10 +46,19 @@ class Pair:
         self.last_wwid_epoch = -1
         """The latest epoch since the array's start in which the replica had a new WWID."""
         self._wwid = replica.wwid
+        self._applied = replica.record.committed
+        self._steady_since = self._applied.epoch  # all later epochs were transparent
         self.update_quorum: Callable[[], None] = lambda: None
         """Callback that releases or arms a quorum disk in the background, if the state of the pair calls for that."""
         self.start_growth: Callable[[], None] = lambda: None
         """Callback that enlarges the pair in the background if both volumes are larger than it."""
+        self.update_settings: Callable[[], None] = lambda: None
+        """Callback that commits new settings, or moves the pair to the group of its epoch, in the background."""
+
+    def is_unchanged_since(self, epoch: int) -> bool:
+        """Return True if no epoch after ``epoch`` has affected the data, or the right of hosts to write it."""
+        current = self.replica.record.committed.epoch
+        return epoch == current or (self._applied.epoch == current and self._steady_since <= epoch)
 
     def on_epoch_applied(self, value: PairEpoch) -> None:
         """Start the work that follows the commit of a pair change, whose epoch is ``value``.
@@ -57,6 +66,9 @@ class Pair:
         Where applicable, this starts the copy, clears the reservations of a deleted pair, exchanges mode pages with the
         peer, and releases or arms a quorum disk.
         """
+        if not (self.replica.state is PairState.PAIR and is_transparent(self._applied, value)):
+            self._steady_since = value.epoch
+        self._applied = value
         if self.replica.role is PairRole.S_VOL:
             self.last_s_vol_epoch = value.epoch
         if self.replica.wwid != self._wwid:
@@ -68,6 +80,7 @@ class Pair:
         self.lu_sync.on_epoch_applied()
         self.update_quorum()
         self.start_growth()
+        self.update_settings()
 
     async def resolve_reservations(self) -> None:
         """Commit or abort the in-doubt reservation update, so that none is pending when the leader changes.

@@ -16,7 +16,7 @@ from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
 from target.replication.control.arming import Arming
 from target.replication.control.pair import Pair
-from target.replication.control.requests import Requests
+from target.replication.control.requests import PairRequester
 from target.runtime.background_tasks import WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
@@ -25,12 +25,12 @@ log = logging.getLogger("pairvol.pair")
 class QuorumOwner:
     """Claims and releases one quorum volume on behalf of this array's hosts."""
 
-    def __init__(self, pair: Pair, requests: Requests, wait_for: WaitWithTimeout[None]) -> None:
+    def __init__(self, pair: Pair, submit: PairRequester, wait_for: WaitWithTimeout[None]) -> None:
         self._pair = pair
         self._replica = pair.replica
-        self._requests = requests
+        self._submit = submit
         self._wait_for = wait_for
-        self.arming = Arming(pair, requests)
+        self.arming = Arming(pair, submit)
         pair.update_quorum = self._update
 
     async def claim(self, request: PairRequest) -> int:
@@ -148,4 +148,4 @@ class QuorumOwner:
         return self._replica.record.committed.is_owned_by(self._replica.identity.serial, nexus)
 
     async def _request(self, request: PairRequest) -> int:
-        return await self._requests.request(self._replica.identity.name, request)
+        return await self._submit(request)

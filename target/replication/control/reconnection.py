@@ -54,8 +54,8 @@ class Reconnection:
             if not self._replicas[name].is_member:
                 self._peer_statuses.pop(name, None)
             peer_pair = advertised.get(name)
-            is_in_group = peer_pair is not None and peer_pair.group == self._group_name
-            self._pairs[name].handshake.on_link_up(peer_pair if is_in_group else None)
+            handshake = self._pairs[name].handshake
+            handshake.on_link_up(peer_pair if handshake.is_counterpart(peer_pair) else None)
         unmatched = [name for name in names if self._pairs[name].handshake.peer_pair is None]
         is_blocked = any(self._replicas[name].is_member for name in unmatched)
         if missing := [name for name in unmatched if not self._pairs[name].handshake.reject_reason]:
@@ -73,8 +73,14 @@ class Reconnection:
         self.send_status(names)
 
     def send_status(self, names: Collection[str]) -> None:
-        """Send one batch of PAIR_STATUS frames, for those of the pairs ``names`` that the peer has advertised."""
+        """Send one batch of PAIR_STATUS frames, for those of the pairs ``names`` that the peer has advertised.
+
+        A pair that the peer may have in another group gets a batch of its own.
+        """
         pairs = [pair for name, pair in self._pairs.items() if name in names and pair.handshake.peer_pair is not None]
+        for pair in [pair for pair in pairs if pair.handshake.may_differ_in_group]:
+            pairs.remove(pair)
+            pair.handshake.send_status(0)
         pairs.sort(key=lambda pair: pair.replica.is_member)  # the peer may just have removed any other pair
         for number, pair in enumerate(pairs, 1):
             pair.handshake.send_status(len(pairs) - number)
@@ -94,13 +100,14 @@ class Reconnection:
         for pair in self._without_removed(pairs).values():
             pair.update_quorum()
             pair.start_growth()
+            pair.update_settings()
             pair.reserve_holder.release_if_orphaned()
         # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.
         if agreed:
             self._on_connected()
 
     def _without_removed(self, pairs: Mapping[str, Pair]) -> dict[str, Pair]:
-        """Return ``pairs`` without those that a reload has removed from the group in the meantime."""
+        """Return ``pairs`` without those that have been removed from the group in the meantime."""
         return {name: pair for name, pair in pairs.items() if self._pairs.get(name) is pair}
 
     async def _reconcile(self, pairs: Mapping[str, Pair], statuses: Mapping[str, PeerStatus]) -> bool:

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Protocol
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.agreement import EpochsByPair, in_doubt_proposals
@@ -41,6 +42,14 @@ from target.replication.replica.replica_group import ReplicaGroup
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
+
+
+class PairRequester(Protocol):
+    """The entry point for the requests of one pair, in whichever consistency group the pair is at the time."""
+
+    async def __call__(self, request: PairRequest, precondition: Callable[[], bool] | None = None) -> int:
+        """Call :meth:`Requests.request` for the pair."""
+        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +83,8 @@ class _Change:
     def _affects(self, other: Replica) -> bool:
         """Return True if the request applies to another pair of the group. A failover leaves a joining pair behind."""
         verb = self.request.verb
+        if other.is_leaving_group:
+            return False
         if other.is_member or verb is PairVerb.CREATE:
             return True
         if not other.is_joining or verb in (PairVerb.SELECT_ARBITER, PairVerb.HAND_OVER):
@@ -211,6 +222,8 @@ class Requests:
 
         The peer is the leader of the pairs ``names``, and only the leader can commit a change.
         """
+        if not all(name in self._replicas for name in names):
+            raise PairRefused(Refusal.BUSY)  # a pair has just left the group
         replica, request, replicas = change.replica, change.request, [self._replicas[name] for name in names]
         self._check_connected(names)
         # Quiesce the S-VOLs first: the resync source must not change while the swap is being committed.
@@ -268,9 +281,11 @@ class Requests:
 
     async def _lock_and_commit(self, change: _Change) -> int:
         replica, request = change.replica, change.request
+        self._check_in_group(replica)
         if self._is_forced(change):
             self._replicas.wake_waiters()
             async with self._replicas.lock_and_quiesce(change.names):
+                self._check_in_group(replica)
                 return await self._commit_forced(change)
         led = [name for name in change.names if change.scope[name].is_leader]
         # In-doubt proposals are resolved first, which needs the locks of all their pairs.
@@ -278,8 +293,9 @@ class Requests:
         locked = {name: self._replicas.get(name) for name in led}
         async with self._hold_hosts(change), self._replicas.lock(led):
             led = [name for name, each in locked.items() if each is not None and self._replicas.get(name) is each]
-            if not replica.is_leader or self._replicas.get(change.pair_name) is not replica:
-                raise PairRefused(Refusal.BUSY)  # the P-VOL moved, or a reload removed the pair, while this waited
+            self._check_in_group(replica)
+            if not replica.is_leader:
+                raise PairRefused(Refusal.BUSY)  # the P-VOL moved while this waited
             _check_not_superseded(replica, request)
             if replica.is_in_doubt and _is_owner_renewal(replica, request):
                 return replica.record.committed.epoch
@@ -296,6 +312,7 @@ class Requests:
         alone. Otherwise a disconnected array accepts only a repeated claim by the quorum volume's current owner.
         """
         await self._resolve_in_doubt(led)
+        self._check_in_group(change.replica)
         names, epochs = change.names, self._next_epochs(change)
         if not all(name in led and self._replicas[name].is_leader for name in epochs):
             self._find_leader(epochs)
@@ -327,7 +344,7 @@ class Requests:
                 asked = replace(asked, size_bytes=replica.volume.size_bytes)
             return next_epoch(
                 record,
-                replace(_with_fence_level(replica, asked), s_vol_written=name in change.written_s_vols),
+                replace(_with_fence_level(self._pairs[name], asked), s_vol_written=name in change.written_s_vols),
                 other_serial=identity.peer_serial if asked.serial == identity.serial else identity.serial,
                 quorum=identity.is_won_by_claim,
                 p_vol_written=replica.has_unsynced_data,
@@ -337,6 +354,8 @@ class Requests:
                 renews_wwid=asked.good_side is not Side.NONE
                 and asked.claim is None
                 and replica.needs_new_wwid(asked.good_side),
+                settings=identity.settings,
+                is_stretched=identity.is_stretched,
             )
 
         return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
@@ -441,6 +460,11 @@ class Requests:
             if value.role_at(change.replica.identity.serial) is not PairRole.S_VOL:
                 check_disk_not_stalled(self._replicas[name])
 
+    def _check_in_group(self, replica: Replica) -> None:
+        """Raise PairRefused if a reload has removed the pair from this group, or its epoch names another group."""
+        if replica.is_leaving_group or self._replicas.get(replica.identity.name) is not replica:
+            raise PairRefused(Refusal.BUSY)
+
     def _check_connected(self, names: Iterable[str]) -> None:
         for name in names:
             self._pairs[name].handshake.check_connected()
@@ -530,7 +554,7 @@ def _standalone_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
     return replace(value, is_forced=bool(is_unpublished), arbiter=" ".join(takeover_logs(replica.record)))
 
 
-def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
+def _with_fence_level(pair: Pair, request: PairRequest) -> PairRequest:
     """Fill in the configured fence level if a create request names none.
 
     Raises PairRefused if the arrays are configured with different levels, because the result must not depend on which
@@ -538,7 +562,9 @@ def _with_fence_level(replica: Replica, request: PairRequest) -> PairRequest:
     """
     if request.verb is not PairVerb.CREATE or request.fence is not None:
         return request
-    own, advertised = replica.identity.fence, replica.peer.pair
+    replica = pair.replica
+    own = replica.identity.fence
+    advertised = pair.handshake.peer_pair
     if advertised is not None and advertised.fence is not own:
         raise PairRefused(Refusal.FENCES_DIFFER, f"{own.name} here, {advertised.fence.name} at {replica.sites.peer}")
     return replace(request, fence=own)

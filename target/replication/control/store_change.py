@@ -104,7 +104,8 @@ def check_settled(replica: Replica) -> None:
     """Raise UserError unless the pair is connected and stable, and the local replica is not the source of a copy."""
     source = PairRole.P_VOL if replica.record.committed.source is Side.P_VOL else PairRole.S_VOL
     is_source = replica.role is source and not replica.record.was_in_sync
-    if replica.role is PairRole.SMPL or replica.is_in_doubt or not replica.is_connected or is_source:
+    is_changing = replica.is_in_doubt or replica.is_leaving_group
+    if replica.role is PairRole.SMPL or is_changing or not replica.is_connected or is_source:
         raise UserError(
             f"pair {replica.identity.name} is disconnected or changing", fix="see pairvol health, then repeat"
         )

@@ -214,6 +214,8 @@ class Votes:
         if not proposal.epochs.keys() <= self._pairs.keys():
             return refused
         async with self._replicas.lock_and_quiesce(() if self._is_obsolete(proposal.epochs) else proposal.epochs):
+            if not proposal.epochs.keys() <= self._pairs.keys():
+                return refused  # a pair has left the group meanwhile
             local_bitmaps = self._compress_bitmaps(proposal.epochs)
             voted = await self._vote_for(proposal)
             for name in proposal.epochs:

@@ -124,7 +124,7 @@ def classify_access(replica: Replica) -> AccessCase:
         return AccessCase.P_VOL
     if replica.group.is_yielding:
         return AccessCase.P_VOL_YIELDING
-    fence = replica.record.committed.effective_fence
+    fence = replica.record.effective_fence
     stops = fence is FenceLevel.DATA or (fence is FenceLevel.STATUS and not replica.peer.is_suspended)
     return AccessCase.P_VOL_FENCE_LEVEL if stops else AccessCase.P_VOL
 
@@ -275,7 +275,7 @@ def _raise_in_transition(replica: Replica) -> None:
 
 
 def _raise_fence_level(replica: Replica) -> None:
-    fence = replica.record.committed.effective_fence.name.lower()
+    fence = replica.record.effective_fence.name.lower()
     if replica.peer.is_in_grace_period:
         raise InTransition(f"fence level {fence}: the write is blocked while waiting for the replication link")
     raise ReplicationRefused(f"fence level {fence}: the write cannot be mirrored")

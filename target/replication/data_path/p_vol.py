@@ -262,7 +262,7 @@ class PrimaryVolume:
         self._check_fetched()
         if (
             replica.state is PairState.PSUE
-            and replica.record.committed.effective_fence is FenceLevel.DATA
+            and replica.record.effective_fence is FenceLevel.DATA
             and replica.dirty.bitmap
         ):
             await (
@@ -349,7 +349,7 @@ class PrimaryVolume:
         dirty.count_written(batch.length_bytes)
         once = batch.once
         # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
-        is_local_first = replica.identity.uses_leases or once is not None or batch.kept is not None
+        is_local_first = replica.may_use_leases or once is not None or batch.kept is not None
         try:
             pending_reply = None if is_local_first else self._send(batch)
             await self._write_local(batch)
@@ -434,7 +434,7 @@ class PrimaryVolume:
         replica = self._replica
         if not replica.is_joining:
             await replica.group.wait_for_tiebreak(inside=True)
-        is_status = replica.record.committed.effective_fence is FenceLevel.STATUS
+        is_status = replica.record.effective_fence is FenceLevel.STATUS
         if is_status and not (replica.is_fetching or replica.peer.is_suspended) and await replica.send_suspended():
             replica.peer.note_state(PairState.PSUE)
         check_unmirrored_write(replica)

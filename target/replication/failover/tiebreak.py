@@ -315,6 +315,7 @@ class Tiebreak:
                     any(replica.is_connected for replica in ready) or not self._is_unchanged(ready, registers)
                 ):
                     return False
+                ready = [replica for replica in ready if replica.group is self._replicas]
                 try:
                     await self._votes.apply(self._standalone_epochs(ready), {})
                 except PairRefused as refused:

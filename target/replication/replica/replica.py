@@ -20,6 +20,7 @@ from storage_model.pair.record import (
     SUSPENDED_STATES,
     Owner,
     PairRecord,
+    PairSettings,
     PendingRestore,
     fence_record,
     next_unused_epoch,
@@ -105,6 +106,8 @@ class ConsistencyGroup(Protocol):
     def on_disk_recovered(self, replica: "Replica") -> None: ...
     def describe_image(self, replica: "Replica") -> ImageStatus | None: ...
     @property
+    def name(self) -> str: ...
+    @property
     def changes(self) -> ChangeSignal: ...
     @property
     def get_protection(self) -> Callable[[], Protection]: ...
@@ -147,7 +150,7 @@ class Replica:
             volume,
             lambda: self.is_failover_ready or self.is_stretched_s_vol,
             self.handle_disk_error,
-            lambda: group.on_disk_recovered(self),
+            lambda: self.group.on_disk_recovered(self),
             call_soon=link.call_soon,
             watched=identity.is_stretched,
         )
@@ -201,6 +204,12 @@ class Replica:
             has_lost_writes=self.has_lost_writes,
             has_group_disk_fault=self.group.has_disk_fault,
         )
+        self.settings: PairSettings = self.record.settings or self.identity.settings
+        """The settings in force. An unpaired volume has the configured ones."""
+        self.may_use_leases = any(each and each.uses_leases for each in (self.settings, self.record.prepared_settings))
+        """True if either array may serve reads under a lease."""
+        self.is_leaving_group = self.settings.group != self.group.name
+        """True until the replica has moved to the consistency group that its settings name."""
         self.can_read_locally = now.read is ReadMode.LOCAL
         self.can_read_by_lease = now.read is ReadMode.LEASE
         self.is_active_active = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
@@ -250,13 +259,19 @@ class Replica:
 
     @property
     def is_joining(self) -> bool:
-        """True for a new stretched pair that does not fail over with its consistency group yet."""
+        """True for a new or regrouped stretched pair that does not fail over with its consistency group yet."""
         return self.record.committed.is_joining and not self.is_failover_ready
 
     @property
     def is_member(self) -> bool:
         """True if the pair suspends and fails over together with its consistency group."""
-        return self.role is not PairRole.SMPL and not self.is_joining
+        return self.role is not PairRole.SMPL and not (self.is_joining or self.is_leaving_group)
+
+    def move_to(self, group: "ConsistencyGroup") -> None:
+        """Enter ``group``, after the previous group has removed the replica."""
+        self.group = group
+        self._update_state()
+        group.add(self)
 
     def detach(self, group: "ConsistencyGroup") -> None:
         """Stop saving and notifying, and move to ``group``, which has no other member and no peer."""
@@ -423,7 +438,7 @@ class Replica:
         """True for a suspended P-VOL that accepts writes regardless of the S-VOL's state."""
         if self.role is not PairRole.P_VOL or self.current.write is not WriteMode.LOCAL:
             return False
-        return self.state is PairState.PSUS or self.record.committed.effective_fence is FenceLevel.NEVER
+        return self.state is PairState.PSUS or self.record.effective_fence is FenceLevel.NEVER
 
     @property
     def has_unsynced_data(self) -> bool:

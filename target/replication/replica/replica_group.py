@@ -98,7 +98,8 @@ def _can_yield(replica: Replica) -> bool:
 class ReplicaGroup(dict[str, Replica]):
     """The local replicas of a group by pair name, in lock order. ``now`` returns the Unix time in seconds."""
 
-    def __init__(self, store: RecordStore, now: Callable[[], int], listener: GroupListener) -> None:
+    def __init__(self, name: str, store: RecordStore, now: Callable[[], int], listener: GroupListener) -> None:
+        self.name = name
         self._listener = listener
         self._store = store
         self._now = now
@@ -135,7 +136,7 @@ class ReplicaGroup(dict[str, Replica]):
 
     @property
     def members(self) -> list[Replica]:
-        """The replicas that fail over together: all except those that are unpaired (SMPL) or still joining."""
+        """The replicas that fail over together: all except those that are unpaired (SMPL), joining or leaving."""
         return [replica for replica in self.values() if replica.is_member]
 
     def describe_image(self, replica: Replica) -> ImageStatus | None:
@@ -144,7 +145,7 @@ class ReplicaGroup(dict[str, Replica]):
 
     def make_detached(self, replica: Replica) -> "ReplicaGroup":
         """Return a group without a tiebreak that has only ``replica``, which a successor is about to replace here."""
-        group = ReplicaGroup(self._store, self._now, self._listener)
+        group = ReplicaGroup(self.name, self._store, self._now, self._listener)
         group.add(replica)
         return group
 
@@ -161,7 +162,7 @@ class ReplicaGroup(dict[str, Replica]):
 
         It closes the host write gates, which also pauses the copy between the replicas.
         """
-        return ClosedGates([self[pair].host_gate for pair in pairs])
+        return ClosedGates([self[pair].host_gate for pair in pairs if pair in self])
 
     def lock_and_quiesce(self, pairs: Collection[str]) -> "NestedContexts":
         """Return a context manager that locks ``pairs`` against other pair changes, then quiesces their host writes."""
@@ -236,10 +237,11 @@ class ReplicaGroup(dict[str, Replica]):
 
         This clears ``swap_in_doubt``, except on pairs that have another request to the peer in flight.
         """
+        replicas = dict(self)  # a pair may leave the group while the save waits
 
         def cleared(records: RecordsByPair) -> RecordsByPair:
             return {
-                pair: record if self[pair].peer.pending_requests else replace(record, swap_in_doubt=False)
+                pair: record if replicas[pair].peer.pending_requests else replace(record, swap_in_doubt=False)
                 for pair, record in records.items()
             }
 
@@ -345,6 +347,7 @@ class ReplicaGroup(dict[str, Replica]):
         if self.tiebreak is not None and faulty.is_mirror_source and others_need_tiebreak:
             self.tiebreak.start(reason)
         name, epoch = faulty.identity.name, faulty.record.committed.epoch
+        replicas = dict(self)  # a pair may leave the group while the save waits
 
         def suspended(records: RecordsByPair) -> RecordsByPair:
             own = records[name]
@@ -354,7 +357,7 @@ class ReplicaGroup(dict[str, Replica]):
             return {
                 pair: suspend_record(record, now)
                 for pair, record in records.items()
-                if record.state in MIRRORED_STATES and (record is own if alone else self[pair].role is PairRole.P_VOL)
+                if record.state in MIRRORED_STATES and (record is own if alone else replicas[pair].role is PairRole.P_VOL)
                 if is_failover_ready(own) or not is_failover_ready(record)
             }
 
@@ -368,9 +371,10 @@ class ReplicaGroup(dict[str, Replica]):
         paired = [
             pair for pair, each in self.items() if each.role is not PairRole.SMPL or not each.has_nothing_prepared
         ]
+        replicas = dict(self)  # a pair may leave the group while the save waits
         for pair in await self.save(change, paired, must_be_durable=must_be_durable, faults=faults):
-            self[pair].peer.on_local_suspend(is_connected=self[pair].is_connected)
-            self._listener.on_suspended(self[pair])
+            replicas[pair].peer.on_local_suspend(is_connected=replicas[pair].is_connected)
+            self._listener.on_suspended(replicas[pair])
 
 
 class ClosedGates:

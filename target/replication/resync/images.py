@@ -361,7 +361,7 @@ class ResyncImages:
     async def _take(self, replicas: Sequence[Replica]) -> tuple[int, str]:
         """Take one image of ``replicas``. Return its number and "", or 0 and the reason for the failure."""
         identity = replicas[0].identity
-        scope = identity.group if len(replicas) > 1 else identity.name
+        scope = self._replicas.name if len(replicas) > 1 else identity.name
         volumes = [each.identity.volume_name for each in replicas]
         try:
             return await self._snapshots.create(volumes, scope, RESYNC_IMAGE_NAME, SnapshotKind.RESYNC), ""

@@ -394,9 +394,9 @@ def check_same_epoch(lu: LogicalUnit, epoch: int) -> None:
     """Raise ABORTED COMMAND, which initiators retry, if the LU's pair has changed since its epoch was ``epoch``.
 
     Call this before a write that follows a wait. In a new epoch, the pair may have another owner or other data, so the
-    command's earlier access checks and reads are no longer valid.
+    command's earlier access checks and reads are no longer valid. A new arbiter, size or setting does not count.
     """
-    if lu.pair_epoch != epoch:
+    if lu.pair_epoch != epoch and (lu.pair is None or not lu.pair.is_unchanged_since(epoch)):
         raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
 
 

@@ -193,6 +193,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Return True if a local write may start now, and False if it must wait with :meth:`link_transfer`."""
         ...
 
+    def is_unchanged_since(self, epoch: int) -> bool:
+        """Return True if the access checks and the reads of a command that started in ``epoch`` are still valid."""
+        ...
+
     def is_write_still_valid(self, epoch: int) -> bool:
         """Return True if a write that passed the access checks in ``epoch`` may still be applied."""
         ...

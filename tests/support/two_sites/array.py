@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -221,12 +222,12 @@ class Array:
             sleep=lambda seconds: (self._resync_sleep or sleep)(seconds),
             wait_for=self._wait_for,
             run_in_thread=_run_inline,
+            find_group=self._get_group,
+            on_regrouped=self._on_regrouped,
         )
         for member in self.members.values():
             await self.attach(member)
-        for group in self.groups.values():
-            if any(replica.identity.is_stretched for replica in group.replicas.values()):
-                self._enable_failover(group)
+        self._watch_groups()
         for member in self.members.values():
             await member.control.start()
 
@@ -241,7 +242,6 @@ class Array:
             disk.record,
             DirtyRegions(disk.load_bitmap(), _BitmapStore(self.store, disk)),
             unit=member.lu,
-            group=self.groups.get(identity.group) or self._create_group(identity.group),
             throttle=Throttle(0, lambda: asyncio.get_running_loop().time() * _SPEEDUP, sleep),
             is_busy=lambda replica: False,
             on_changed=lambda replica: None,
@@ -249,7 +249,25 @@ class Array:
         member.replica.peer.grace_seconds = 0.0
         self.server.on_inventory_changed(lun)
 
-    def _create_group(self, name: str) -> PairGroup:
+    def _watch_groups(self) -> None:
+        for group in self.groups.values():
+            if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
+                self._enable_failover(group)
+
+    async def _on_regrouped(self) -> None:
+        self.groups = {name: group for name, group in self.groups.items() if group.pairs}
+        self._watch_groups()
+        self.advertise()
+
+    def advertise(self) -> None:
+        """Deliver the descriptions of the pairs to a connected peer, as a PAIRS frame does."""
+        for name, advertised in self.advertised_pairs().items() if self.wire.up else ():
+            if name in self.peer.members:
+                self.peer.members[name].control.on_advertised(advertised)
+
+    def _get_group(self, name: str) -> PairGroup:
+        if name in self.groups:
+            return self.groups[name]
         group = self.groups[name] = self._assembly.create_group(name)
         start = group.auto_resync.start
         # Replace the method, so that a pair stays suspended until its test calls enable_auto_resync().
@@ -385,9 +403,13 @@ class Site:
     async def grow(self, size_bytes: int) -> None:
         """Enlarge the volume and advertise its size to the peer, as a reload does."""
         await self.control.growth.grow_volume(partial(self.disk.volume.grow, size_bytes))
-        if self.array.wire.up:
-            peer = self.array.peer.members[self.identity.name]
-            peer.control.growth.on_peer_resized(self.control.describe())
+        self.array.advertise()
+
+    def configure(self, **changes: Any) -> None:
+        """Change ``group``, ``fence`` or ``uses_leases``, and advertise that to the peer, as a reload does."""
+        self.identity = replace(self.identity, **changes)
+        self.control.settings.configure(self.identity.settings)
+        self.array.advertise()
 
     async def write(self, lba: int, text: str, host: str = "host") -> bool:
         """Write one block. Return False on RESERVATION CONFLICT; raise CheckCondition or VolumeError on failure."""
