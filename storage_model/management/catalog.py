@@ -12,12 +12,15 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, Literal, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import Meta, field
 
 from storage_model.formats import Stored, Unsigned
 from storage_model.management.witness import WitnessSettings
+
+Reads: TypeAlias = Literal["confirmed", "lease"]
+"""The read mode of an active/active volume."""
 
 _T = TypeVar("_T")
 _ScheduleT = TypeVar("_ScheduleT", bound="Schedule")
@@ -56,11 +59,17 @@ class VolumeSettings(Stored, frozen=True):
     mode: Mode = Mode.LOCAL
     group: str = ""
     fence: str = "never"
+    reads: Reads = "confirmed"
+
+    def with_pair_settings(self, other: "VolumeSettings") -> "VolumeSettings":
+        """Return a copy with those settings of ``other`` that a pair can change while it is mirroring."""
+        return replace(self, group=other.group, fence=other.fence, reads=other.reads)
 
     def format_set_command(self, name: str) -> str:
         """Return the command line that replicates the local volume ``name`` with these settings."""
         fence = f" --fence {self.fence}" if self.mode is Mode.REPLICATED else ""
-        return f"pairvol volume set {name} {self.mode.option} --group {self.group}{fence}"
+        reads = " --reads lease" if self.reads == "lease" else ""
+        return f"pairvol volume set {name} {self.mode.option} --group {self.group}{fence}{reads}"
 
 
 class Creation(Stored, frozen=True):
@@ -114,7 +123,7 @@ class Removal(Stored, frozen=True, tag=True):
 
 
 class Reconfiguration(Removal, frozen=True, kw_only=True):
-    """The order to replace a volume's pair by one with other ``settings``. Both sites keep their stores.
+    """The order to replace a volume's pair by one of another mode, with ``settings``. Both sites keep their stores.
 
     When both have deleted the old pair, the site ``source`` replaces the entry by that of the new one.
     """

@@ -3,7 +3,7 @@
 from typing import Literal, TypeAlias
 
 from storage_model.formats import Message
-from storage_model.management.catalog import Mode
+from storage_model.management.catalog import Mode, Reads
 from storage_model.management.command import CommandSpec, Request
 
 Fence: TypeAlias = Literal["never", "data", "status"]
@@ -18,6 +18,7 @@ class VolumeAddRequest(Request, frozen=True):
     mode: Mode = Mode.LOCAL
     group: str | None = None
     fence: Fence | None = None
+    reads: Reads | None = None
     lun: int | None = None
     block: int | str = 512
     physical: int | str | None = None
@@ -43,6 +44,7 @@ class VolumeSetRequest(Request, frozen=True):
     mode: Mode | None = None
     group: str | None = None
     fence: Fence | None = None
+    reads: Reads | None = None
 
 
 class VolumeSummary(Message, frozen=True, kw_only=True):
@@ -57,6 +59,8 @@ class VolumeSummary(Message, frozen=True, kw_only=True):
     mode: Mode
     group: str | None
     fence: str | None
+    reads: Reads | None = None
+    """The read mode of an active/active volume; otherwise None."""
     lun: int
     wwid: str
     size_bytes: int = 0

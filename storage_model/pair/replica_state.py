@@ -136,6 +136,8 @@ class ReplicaState:
 
     That is the case if the witness is not the arbiter and no role swap is in doubt.
     """
+    may_use_leases: bool
+    """True if either array may serve reads under a lease. The peer may have committed a change that is in doubt."""
 
 
 def compute_replica_state(
@@ -150,7 +152,9 @@ def compute_replica_state(
     role = record.committed.role_at(serial)
     wins_by_default = role is PairRole.P_VOL and not record.is_role_in_doubt and registers_to_win(record, serial) == ()
     arbiter = _arbiter(record)
-    may_lease = (record.settings or identity).uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
+    uses_leases = (record.settings or identity).uses_leases
+    prepared_settings = record.prepared_settings
+    may_lease = uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
 
     if identity.is_stretched and record.state is PairState.PAIR:
         read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM
@@ -169,6 +173,7 @@ def compute_replica_state(
         arbiter=arbiter,
         is_leader=leader_serial(record.committed, (serial, identity.peer_serial)) == serial,
         wins_by_default=wins_by_default,
+        may_use_leases=uses_leases or (prepared_settings is not None and prepared_settings.uses_leases),
     )
 
 

@@ -26,6 +26,8 @@ from storage_model.pair.record import (
 from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
 _RESYNC_VERBS = (PairVerb.RESYNC, PairVerb.SWAP_RESYNC, PairVerb.RECOVER, PairVerb.SWAP_RECOVER)
+_ADJUSTING_VERBS = (PairVerb.SELECT_ARBITER, PairVerb.GROW, PairVerb.CONFIGURE)
+"""The verbs that change neither the state nor the roles."""
 
 
 class PairRequest(Stored, frozen=True):
@@ -111,9 +113,8 @@ def next_epoch(
     if record.is_restoring and not (request.force or request.verb is PairVerb.TAKEOVER):
         raise PairRefused(Refusal.RESTORING)
     if is_swap_in_pair(record, request):
-        return replace(
-            committed, epoch=committed.epoch + 1, state=record.state, p_serial=request.serial, group="", is_forced=False
-        )
+        swapped = replace(committed, epoch=committed.epoch + 1, state=record.state, p_serial=request.serial)
+        return replace(swapped, group="", is_forced=False)
     role = committed.role_at(request.serial)
     outcome = TRANSITIONS[(role, record.state), request.verb]
     if isinstance(outcome, Refusal):
@@ -131,14 +132,8 @@ def next_epoch(
         is_repair=False,
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
-    if request.verb is PairVerb.SELECT_ARBITER:
-        # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
-        return replace(base, is_joining=committed.is_joining and not committed.arbiter)
-    if request.verb is PairVerb.GROW:  # like a swap in PAIR, it keeps the arbiter
-        return replace(base, arbiter=committed.arbiter, size_bytes=max(committed.size_bytes, request.size_bytes))
-    if request.verb is PairVerb.CONFIGURE:
-        assert settings is not None
-        return _configure_epoch(replace(base, arbiter=committed.arbiter), settings, is_stretched=is_stretched)
+    if request.verb in _ADJUSTING_VERBS:
+        return _adjusted_epoch(base, committed, request, settings, is_stretched=is_stretched)
     if request.verb is PairVerb.HAND_OVER:
         if not record.can_hand_over(request.serial):
             raise PairRefused(Refusal.SUSPENDED_BY_ERROR, "the peer may lack acknowledged writes")
@@ -273,6 +268,19 @@ def _create_epoch(
     return replace(
         base, p_serial=p_serial, state=state, source=Side.P_VOL, fence=fence, owner=None, wwid=wwid, wwid_holder=""
     )
+
+
+def _adjusted_epoch(
+    base: PairEpoch, committed: PairEpoch, request: PairRequest, settings: PairSettings | None, *, is_stretched: bool
+) -> PairEpoch:
+    if request.verb is PairVerb.SELECT_ARBITER:
+        # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
+        return replace(base, is_joining=committed.is_joining and not committed.arbiter)
+    base = replace(base, arbiter=committed.arbiter)  # like a swap in PAIR
+    if request.verb is PairVerb.GROW:
+        return replace(base, size_bytes=max(committed.size_bytes, request.size_bytes))
+    assert settings is not None
+    return _configure_epoch(base, settings, is_stretched=is_stretched)
 
 
 def _configure_epoch(base: PairEpoch, settings: PairSettings, *, is_stretched: bool) -> PairEpoch:

@@ -390,7 +390,7 @@ def _check_pairs_can_change(volumes: ServedVolumes, pairs: PairChanges, source: 
         replica = control.replica
         if replica.role is not PairRole.SMPL:
             raise UserError(
-                f"{source}: pair {pair.name} is {replica.state.label}, so its settings and its group cannot change",
+                f"{source}: pair {pair.name} is {replica.state.label}, so its volume and its mode cannot change",
                 fix=f"run pairvol cci pairsplit -S -d {pair.name}, reload, and create the pair again",
             )
         if replica.change_lock.locked() or not replica.has_nothing_prepared:

@@ -174,6 +174,7 @@ def _derive_pair(name: str, volume: VolumeRecord) -> PairConfig:
         group=settings.group,
         fence=FenceLevel[settings.fence.upper()],
         is_stretched=settings.mode is Mode.STRETCHED,
+        uses_read_lease=settings.reads == "lease",
     )
 
 

@@ -309,7 +309,14 @@ INVOCATIONS = [
         _has_setting("mode", "active/active"),
         kinds=frozenset({Kind.REPLICATED, Kind.LOCAL}),
     ),
-    Invocation("volume-regroup", "volume set db --group other", _has_setting("group", "other"), kinds=_ONE_KIND),
+    Invocation("volume-regroup", "volume set db --group other", _has_setting("group", "other"), kinds=PAIRED),
+    Invocation(
+        "volume-fence",
+        "volume set db --fence status",
+        _has_setting("fence", "status"),
+        kinds=frozenset({Kind.REPLICATED, Kind.QUORUM}),
+    ),
+    Invocation("volume-reads", "volume set db --reads lease", _has_setting("reads", "lease"), kinds=_ONE_KIND),
     Invocation(
         "volume-accept",
         "volume accept db",

@@ -57,10 +57,12 @@ examples:
 
 _SET_EPILOG = """\
 --local keeps the volume at this site, and removes the other replica but not its file. It also works if the other site
-is lost. Any other change copies the volume again; its WWID stays, and the primary replica keeps serving hosts.
+is lost. A change between --active-active and --active-passive copies the volume again; its WWID stays, and the primary
+replica keeps serving hosts. A change of --group, --fence or --reads copies nothing, and keeps all reservations.
 
-example:
-  pairvol volume set db --active-active --group shop --force"""
+examples:
+  pairvol volume set db --group shop
+  pairvol volume set db --active-active --force"""
 
 _GROW_EPILOG = """\
 Enlarge a block device, an NBD export or an RBD image first, at both sites; SIZE is then optional.
@@ -87,14 +89,16 @@ def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: s
         modes.add_argument(mode.option, dest="mode", action="store_const", const=mode, help=text)
     text = "fence level of an --active-passive volume (default: data for a quorum disk and its group, otherwise never)"
     parser.add_argument("--fence", choices=("never", "data", "status"), help=text)
+    text = "read mode of an --active-active volume; lease is unsafe on a machine that can pause (default: confirmed)"
+    parser.add_argument("--reads", choices=("confirmed", "lease"), help=text)
     parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
 
 
 def _build_set_request(args: argparse.Namespace) -> VolumeSetRequest:
-    if (args.mode, args.group, args.fence) == (None, None, None):
-        fix = "add --active-active, --active-passive, --local, --group or --fence"
+    if (args.mode, args.group, args.fence, args.reads) == (None, None, None, None):
+        fix = "add --active-active, --active-passive, --local, --group, --fence or --reads"
         raise UserError(f"volume set {args.name}: no setting is given", fix=fix)
-    return VolumeSetRequest(args.name, args.mode, args.group, args.fence)
+    return VolumeSetRequest(args.name, args.mode, args.group, args.fence, args.reads)
 
 
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
@@ -147,6 +151,8 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     kind += f", group {result.group}" if result.group else ""
     if result.mode is Mode.REPLICATED:
         kind += f", fence level {result.fence}"
+    if result.reads == "lease":
+        kind += ", reads by lease"
     rows = [("LUN", result.lun), ("WWID", result.wwid)]
     rows += [(site.site, url) for site in result.sites for url in site.urls]
     rows += [("store", f"{site.file} at {site.site}") for site in result.sites]
@@ -289,7 +295,7 @@ COMMANDS = [
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(
         VOLUME_SET,
-        "start or stop replicating a volume, or change its mode, group or fence level",
+        "start or stop replicating a volume, or change its mode, group, fence level or read mode",
         lambda result: _format_volume(result, "changed", "is unchanged"),
         _add_set_arguments,
         _build_set_request,

@@ -10,10 +10,13 @@ A new volume takes these steps:
 2. The source site creates the pair, unless that would overwrite data.
 3. Each site shows the volume to hosts, which therefore never see the S-VOL under a WWID of its own.
 
-A removal reverses them: both sites hide the volume, the pair's leader deletes the pair, and each site removes its
-record. The entry then leaves the catalog. If a site is to keep the data, only that site deletes the pair, and a
-failover before that cancels the removal. A reconfiguration is a removal that both sites survive, followed by a new
-volume on the same stores.
+For another group, fence level or read mode, each site only changes its record. The pair then commits the settings by
+itself (``target.replication.control.settings_change``).
+
+A removal reverses the steps of a new volume: both sites hide it, the pair's leader deletes the pair, and each site
+removes its record. The entry then leaves the catalog. If a site is to keep the data, only that site deletes the pair,
+and a failover before that cancels the removal. A reconfiguration, which changes the mode, is a removal that both sites
+survive, followed by a new volume on the same stores.
 """
 
 import asyncio
@@ -194,6 +197,7 @@ class Reconciler:
         if (control := volume.control) is None:
             return True  # offline, which health reports
         await volume.grow(entry.settings.size_bytes)
+        await volume.configure_pair(entry.settings)
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
         # A new store stays hidden until the handshake has shown whether it has the data.
@@ -201,7 +205,7 @@ class Reconciler:
         was_removal_cancelled = pending is Pending.REMOVE or (pending is Pending.REPLACE and _is_current_p_vol(control))
         if control.replica.is_connected or was_removal_cancelled:
             await volume.set_pending(None)
-        return volume.require().pending is not None
+        return volume.require().pending is not None or control.settings.is_pending
 
     def _check_overwritable(self, volume: SiteVolume, creation: Creation) -> None:
         """Raise UserError if a former replica that the new pair would overwrite has been put back into service."""

@@ -209,6 +209,12 @@ class SiteVolume:
         record = self._require_record()
         await self._write(replace(record, settings=replace(record.settings, group=group)))
 
+    async def configure_pair(self, settings: VolumeSettings) -> None:
+        """Record the group, fence level and read mode of ``settings``. They apply once both sites have them."""
+        record = self._require_record()
+        if (own := record.settings.with_pair_settings(settings)) != record.settings:
+            await self._write(replace(record, settings=own))
+
     async def clear_needs_backup(self) -> None:
         await self._write(replace(self._require_record(), needs_backup=False))
 
@@ -269,7 +275,7 @@ class SiteVolume:
     async def detach_pair(self, pending: Pending | None, group: str) -> None:
         """Make the volume a local one in ``group``, with the mark ``pending``. Its pair must be SMPL."""
         record = self._require_record()
-        settings = replace(record.settings, mode=Mode.LOCAL, group=group, fence="never")
+        settings = replace(record.settings, mode=Mode.LOCAL, group=group, fence="never", reads="confirmed")
         await self._write(replace(record, settings=settings, origin=None, pending=pending))
         await delete_file(self._bitmap_path)
 

@@ -115,7 +115,9 @@ class PairAssembly:
         )
         stored = self.store.load_pair_reservation(identity.name)
         reservations = PairReservations(replica, stored, self.store, LocalReservations(server, unit))
-        control = PairControl(replica, group, reservations, PeerCommands(server, unit), self.get_group, self.on_regrouped)
+        control = PairControl(
+            replica, group, reservations, PeerCommands(server, unit), self.get_group, self.on_regrouped
+        )
         unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
         return control

@@ -16,7 +16,6 @@ resolves the epoch, and does not keep either group from connecting.
 import logging
 from asyncio import Task, create_task, shield
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 
 from storage_model.pair.record import PairRefused, PairSettings
 from storage_model.pair.request import PairRequest
@@ -57,13 +56,14 @@ class SettingsChange:
         self._moving: Task[None] | None = None
         pair.update_settings = self.start
 
+    @property
+    def is_pending(self) -> bool:
+        """True until the configured settings are in force at this array."""
+        return self._replica.settings != self._replica.identity.settings or self._replica.is_leaving_group
+
     def configure(self, settings: PairSettings) -> None:
         """Make ``settings`` the desired ones. The caller then advertises them to the peer."""
-        replica = self._replica
-        replica.identity = replace(
-            replica.identity, group=settings.group, fence=settings.fence, uses_leases=settings.uses_leases
-        )
-        replica.set_record(replica.record)  # an unpaired volume has the configured settings at once
+        self._replica.configure(settings)
         self.start()
 
     def start(self) -> None:

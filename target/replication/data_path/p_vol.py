@@ -349,7 +349,7 @@ class PrimaryVolume:
         dirty.count_written(batch.length_bytes)
         once = batch.once
         # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
-        is_local_first = replica.may_use_leases or once is not None or batch.kept is not None
+        is_local_first = replica.current.may_use_leases or once is not None or batch.kept is not None
         try:
             pending_reply = None if is_local_first else self._send(batch)
             await self._write_local(batch)

@@ -4,7 +4,7 @@ The arbiter is either a fresh register at the witness or the P-VOL's array. It i
 changes only by two-phase commit while the pairs are in PAIR. An array never chooses the arbiter on its own during a
 partition.
 
-A pair that is added to an existing group (``PairEpoch.is_joining``) adopts the group's arbiter once it is in PAIR. The
+A pair that is added or moved to a group (``PairEpoch.is_joining``) adopts the group's arbiter once it is in PAIR. The
 commits for that involve only the new pair, so the members' I/O does not pause.
 """
 
@@ -169,7 +169,8 @@ class ArbiterSelection:
         is_for_group: bool = False,
         precondition: Callable[[], bool] | None = None,
     ) -> bool:
-        request = PairRequest(verb, replica.identity.serial, arbiter=arbiter, group=is_for_group)
+        is_swap = verb is PairVerb.SWAP_RESYNC
+        request = PairRequest(verb, replica.identity.serial, no_copy=is_swap, arbiter=arbiter, group=is_for_group)
         try:
             await self._requests.request(replica.identity.name, request, precondition)
         except (PairRefused, VolumeError) as error:

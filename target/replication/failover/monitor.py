@@ -237,7 +237,7 @@ def enable_failover(
 
     def must_wait() -> bool:
         return (
-            (heartbeat.has_granted_lease and any(each.may_use_leases for each in group.replicas.values()))
+            (heartbeat.has_granted_lease and any(each.current.may_use_leases for each in group.replicas.values()))
             or not can_save()
             or any(pair.s_vol.is_stalled for pair in group.pairs.values())
         )

@@ -204,12 +204,6 @@ class Replica:
             has_lost_writes=self.has_lost_writes,
             has_group_disk_fault=self.group.has_disk_fault,
         )
-        self.settings: PairSettings = self.record.settings or self.identity.settings
-        """The settings in force. An unpaired volume has the configured ones."""
-        self.may_use_leases = any(each and each.uses_leases for each in (self.settings, self.record.prepared_settings))
-        """True if either array may serve reads under a lease."""
-        self.is_leaving_group = self.settings.group != self.group.name
-        """True until the replica has moved to the consistency group that its settings name."""
         self.can_read_locally = now.read is ReadMode.LOCAL
         self.can_read_by_lease = now.read is ReadMode.LEASE
         self.is_active_active = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
@@ -256,6 +250,23 @@ class Replica:
     def size_bytes(self) -> int:
         """The capacity that hosts see: that of the pair, or else of the volume."""
         return self.record.size_bytes or self.volume.size_bytes
+
+    @property
+    def settings(self) -> PairSettings:
+        """The settings in force. An unpaired volume has the configured ones."""
+        return self.record.settings or self.identity.settings
+
+    def configure(self, settings: PairSettings) -> None:
+        """Replace the configured settings."""
+        self.identity = replace(
+            self.identity, group=settings.group, fence=settings.fence, uses_leases=settings.uses_leases
+        )
+        self._update_state()
+
+    @property
+    def is_leaving_group(self) -> bool:
+        """True until the replica has moved to the consistency group that its settings name."""
+        return (self.record.settings or self.identity).group != self.group.name
 
     @property
     def is_joining(self) -> bool:

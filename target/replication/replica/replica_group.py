@@ -357,7 +357,8 @@ class ReplicaGroup(dict[str, Replica]):
             return {
                 pair: suspend_record(record, now)
                 for pair, record in records.items()
-                if record.state in MIRRORED_STATES and (record is own if alone else replicas[pair].role is PairRole.P_VOL)
+                if record.state in MIRRORED_STATES
+                and (record is own if alone else replicas[pair].role is PairRole.P_VOL)
                 if is_failover_ready(own) or not is_failover_ready(record)
             }
 

@@ -48,7 +48,7 @@ async def until_armed(sites: ManagedSites, after: str) -> None:
                 "pair swap cluster --to berlin",
                 "snapshot create cluster one",
                 "snapshot restore cluster one --force",
-                "volume set quorum --fence never --force",
+                "volume set quorum --fence never",
             ),
             marks=pytest.mark.slow,
         ),

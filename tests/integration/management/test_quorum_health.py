@@ -142,7 +142,7 @@ async def test_second_quorum_disk_in_a_group_is_reported(cluster: QuorumSites) -
     group = (await cluster.sites.berlin.status(QUORUM_LUN)).group_name
     await cluster.run(f"volume add second 1M --active-passive --quorum --group {group}")
     await until_health(cluster, "berlin", "(?s)^AT RISK: .*another quorum disk.*pairvol volume set second --group")
-    await cluster.run("volume set second --group other --force")
+    await cluster.run("volume set second --group other")
     await until_health(cluster, "berlin", "^HEALTHY")
 
 

@@ -143,7 +143,7 @@ async def test_pair_that_fails_to_reopen_is_restored_by_the_next_reload(array: A
     bitmap.unlink()
     bitmap.mkdir()
     with pytest.raises(UserError, match=r"p\.bitmap: Is a directory"):
-        await reload_array(array, config(tmp_path, 4, PAIR, 'fence = "data"\n'))
+        await reload_array(array, config(tmp_path, 4, PAIR, "active_active = true\n"))
     assert not [each.replica for each in array.volumes.list_controls(array.volumes)]
     bitmap.rmdir()
     await reload_array(array, config(tmp_path, 4, PAIR))

@@ -8,7 +8,7 @@ import pytest
 
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
-from storage_model.pair.states import PairState
+from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
@@ -82,10 +82,7 @@ async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArra
         ((), "[[pairs]] has no later, but this array holds a replica of that pair in state PAIR"),
         ((VOLUME.format(2),), "[[pairs]] has no later, but this array holds a replica of that pair in state PAIR"),
         ((VOLUME.format(1), PAIR), "size = 1048576, but pair later (PAIR) was created with 2097152"),
-        (
-            (VOLUME.format(2), PAIR, 'fence = "data"\n'),
-            "pair later is in sync, so its settings and its group cannot change",
-        ),
+        ((VOLUME.format(2), PAIR, "active_active = true\n"), "active_active = true, but pair later (PAIR) was created"),
     ):
         assert why in await reload(a, *sections)
     assert (await a.write(7, 6, b"m" * BLOCK)).status == 0 and (await a.status(7)).state is PairState.PAIR
@@ -98,6 +95,27 @@ async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArra
         await b.control(7, PairOut.CREATE)
     assert "configuration reloaded" in await reload(b)
     assert (await a.status(0)).state is PairState.PAIR
+
+
+async def test_reload_of_both_arrays_changes_the_group_and_the_fence_level(arrays: PairOfArrays) -> None:
+    a, b = arrays.a, arrays.b
+    await reload(a, VOLUME.format(2), PAIR)
+    await reload(b, VOLUME.format(2), PAIR, 'group = "other"\n')
+    await reload(b, VOLUME.format(2), PAIR)
+    await both_linked(arrays)
+    await a.control(7, PairOut.CREATE)
+    await b.until(7, PairState.PAIR)
+    for array in (b, a):
+        assert (await a.status(7)).group_name == "later"
+        assert "configuration reloaded" in await reload(
+            array, VOLUME.format(2), PAIR, 'group = "first"\nfence = "data"\n'
+        )
+
+    async def has_changed() -> bool:
+        statuses = [await array.status(7) for array in (a, b)]
+        return {(each.group_name, each.fence) for each in statuses} == {("first", FenceLevel.DATA)}
+
+    await wait_until(has_changed, what="the new settings")
 
 
 @pytest.mark.slow

@@ -33,13 +33,14 @@ class Invocation:
         return next(each.name for each in load_commands() if f"{self.line} ".startswith(f"{each.name} "))
 
 
+_ADD_NEW = "volume add new 1M --active-active"
 _SNAPSHOT = "snapshot create log first"
 _EXPORT = f"snapshot export log first --host {_OTHER}"
 _ADD_OTHER = f"host add {_OTHER} --volume db"
 _SCHEDULE = "snapshot schedule log --every 1h --keep 2"
 
 INVOCATIONS = (
-    Invocation("add", "volume add new 1M --active-active"),
+    Invocation("add", _ADD_NEW),
     Invocation("add-local", "volume add new 1M --local"),
     Invocation("add-to-group", "volume add new 1M --active-active --group db", site="paris"),
     Invocation("add-quorum", "volume add new 1M --quorum"),
@@ -51,8 +52,11 @@ INVOCATIONS = (
     Invocation("to-local", "volume set db --local --force"),
     Invocation("replicate", "volume set solo --active-active --force"),
     Invocation("set-mode", "volume set log --active-active --force"),
-    Invocation("set-group", "volume set db --group other --force"),
-    Invocation("set-fence", "volume set log --fence data --force", prepare=("pair swap log --to paris",)),
+    Invocation("set-group", "volume set db --group other"),
+    Invocation("join-group", "volume set db --group new", prepare=(_ADD_NEW, "pair swap new --to paris")),
+    Invocation("set-passive-group", "volume set log --group other", site="paris"),
+    Invocation("set-reads", "volume set db --reads lease"),
+    Invocation("set-fence", "volume set log --fence data", prepare=("pair swap log --to paris",)),
     Invocation("move", "volume move db --site berlin --force"),
     Invocation("move-secondary", "volume move log --site paris --force"),
     Invocation("host-add", _ADD_OTHER),

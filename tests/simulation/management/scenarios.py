@@ -57,7 +57,7 @@ async def _lose_source_of_volume_set(world: World) -> None:
     """Kill berlin when both sites have deleted the old pair, and berlin has stored the order for the new one."""
     catalog = world.sites["berlin"].disk.root / "secrets" / "catalog.json"
     _kill_when(world, "berlin", lambda: b'"should_overwrite":true' in catalog.read_bytes())
-    assert (await world.pairvol("volume set log --fence data --force")).status
+    assert (await world.pairvol("volume set log --active-active --force")).status
     await asyncio.sleep(SETTLE_SECONDS)
 
 

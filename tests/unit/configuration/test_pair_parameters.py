@@ -50,7 +50,8 @@ def test_unchanged_configuration_is_accepted() -> None:
 
 
 def test_every_recorded_setting_is_compared() -> None:
-    assert set(PAIR_KEYS.values()) == {each.name for each in fields(PairParameters)} - {"volume", "volume_name"}
+    changeable = {"volume", "volume_name", "group"}
+    assert set(PAIR_KEYS.values()) == {each.name for each in fields(PairParameters)} - changeable
 
 
 @pytest.mark.parametrize(
@@ -58,7 +59,6 @@ def test_every_recorded_setting_is_compared() -> None:
     [
         ("quorum = true", "quorum = false", "volumes[0].quorum = false, but pair p0 (PSUS) was created with true"),
         ('size = "2MiB"', 'size = "1MiB"', "volumes[1].size = 1048576, but pair p1 (PAIR) was created with 2097152"),
-        ('group = "g"', 'group = "h"', 'b.toml: pairs[0].group = "h", but pair p0 (PSUS) was created with "g"'),
         ('peer_serial = "30095"', 'peer_serial = "30094"', 'b.toml: remote_copy.peer_serial = "30094"'),
         ('file = "d.img"', 'file = "d.img"\nblock = 4096', "b.toml: volumes[1].block = 4096, but pair p1"),
         ('file = "d.img"', 'file = "d.img"\nphysical = 4096', "volumes[1].physical = 4096, but pair p1"),

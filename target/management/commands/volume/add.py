@@ -166,6 +166,14 @@ def check_fence(fence: str | None, mode: Mode) -> None:
         raise UserError(f"--fence {fence} does not apply to {mode} volumes", fix=fix)
 
 
+def check_reads(reads: str | None, mode: Mode) -> None:
+    """Raise UserError if --reads is given for a mode that has no read mode."""
+    if reads is not None and mode is not Mode.STRETCHED:
+        raise UserError(
+            f"--reads {reads} does not apply to {mode} volumes", fix="give --active-active, or omit --reads"
+        )
+
+
 def choose_default_fence(config: ArrayConfig, settings: VolumeSettings) -> str:
     """Return the fence level of a volume that becomes replicated without --fence.
 
@@ -188,6 +196,7 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
     mode = request.mode
     lun = request.lun
     check_fence(request.fence, mode)
+    check_reads(request.reads, mode)
     for is_invalid, message in (
         (
             request.quorum and context.array.peer is None,
@@ -214,7 +223,7 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
         raise UserError(problem, fix="omit that option, or add it with --local")
     group = _choose_group(context, request)
     geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
-    settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group)
+    settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group, reads=request.reads or "confirmed")
     return replace(settings, fence=request.fence or choose_default_fence(context.reloader.config, settings))
 
 
@@ -272,15 +281,16 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
     wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
     wanted["fence"] = request.fence  # the default changes if a quorum disk joins the group
+    wanted["reads"] = request.reads
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
     is_replicated_now = not volume.has_pair and settings.mode is not Mode.LOCAL
     for key, value in found.items():
-        if wanted[key] in (None, value) or (key in ("mode", "group", "fence") and is_replicated_now):
+        if wanted[key] in (None, value) or (key in ("mode", "group", "fence", "reads") and is_replicated_now):
             continue
         fix = "repeat the original options"
         if key == "size" and settings.size_bytes > volume.settings.size_bytes:
             fix = f"run pairvol volume grow {name} {format_exact_size(settings.size_bytes)}"
-        elif key in ("mode", "group", "fence"):
+        elif key in ("mode", "group", "fence", "reads"):
             fix = "change that with pairvol volume set"
         raise UserError(
             f"{where} with {key} {value or 'none'}, not {wanted[key]}", fix=f"{fix}, or choose another name"

@@ -1,13 +1,13 @@
 """The state of a volume at each site, from which the volume commands compute their plans, and ``volume list``. [IO]"""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from msgspec.structs import asdict
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
-from storage_model.management.catalog import Mode, VolumeSettings
+from storage_model.management.catalog import Mode, Reads, VolumeSettings
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind
 from storage_model.management.rules import Inventory
@@ -103,12 +103,16 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeFacts:
     array, config, own = context.array, context.reloader.config, volume.require()
     unit, pair, control = array.units[own.lun], config.find_pair(own), volume.control
     member = describe_member(own, pair)
-    fence = "never" if pair is None else pair.fence.name.lower()
     geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.thin, own.quorum
     records = array.snapshots.list_records(volume=own.name)
     snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
+    settings = VolumeSettings(*geometry, member.mode, member.group)
+    if pair is not None:
+        in_force = pair.settings if control is None else control.replica.settings
+        reads: Reads = "lease" if in_force.uses_leases else "confirmed"
+        settings = replace(settings, group=in_force.group, fence=in_force.fence.name.lower(), reads=reads)
     return VolumeFacts(
-        VolumeSettings(*geometry, member.mode, member.group, fence),
+        settings,
         location=str(volume.path or own.remote_url or "memory"),
         wwid=unit.identity.linux_wwid,
         urls=tuple(f"iscsi://{portal.address}/{config.iqn}/{own.lun}" for portal in list_portals(array)),
@@ -140,6 +144,7 @@ def summarize_volume(name: str, facts: VolumeFacts) -> VolumeSummary:
         mode=settings.mode,
         group=settings.group or None,
         fence=settings.fence if facts.has_pair else None,
+        reads=settings.reads if settings.mode is Mode.STRETCHED else None,
         lun=settings.lun,
         wwid=facts.wwid,
     )

@@ -20,7 +20,9 @@ from storage_model.health.group_advice import find_resync_tear
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from storage_model.management.stores import VOLUME_REPLACE, ReplaceRequest, ReplaceResult
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.record import PairRefused
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
@@ -460,6 +462,9 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
         else:
             await _swap_store(array, control, new, force=force)
 
+    if control is not None and control.replica.is_failover_ready and control.replica.role is PairRole.P_VOL:
+        with suppress(UserError):  # the handover in _swap_store remains, which may fail commands at the peer
+            await context.peer.run(take_p_vols, _PairRequest(pair.name))
     async with _hosts_held(array, volume):
         if volume.is_managed:
             await open_volume(context, volume.name).set_store(move.store, move.size_bytes, before_reload)
@@ -478,6 +483,15 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
     for name, replica in list(successor.group.replicas.items()) if control is None else ():
         if replica.is_rolled_back and not await has_data(replica.volume):  # replaced while the group stayed offline
             await start_rebuild(_require_control(context, name), asyncio.sleep, force=False)
+
+
+@step("volume.take-primary", needs_lock=False)
+async def take_p_vols(context: Context, request: _PairRequest) -> None:
+    """Move the P-VOLs of an active/active group to this site by a planned swap, if that is possible now."""
+    control = _require_control(context, request.pair)
+    if control.replica.is_failover_ready:
+        with suppress(PairRefused):
+            await control.request(PairRequest(PairVerb.SWAP_RESYNC, control.serial, control.epoch))
 
 
 async def _wait_for_copy(context: Context, name: str) -> PairControl:

@@ -1,6 +1,7 @@
 """The commands ``volume remove`` and ``volume set``, which delete a volume's pair. [IO]
 
-``volume set`` keeps the volume. For another mode, group or fence level, it orders a new pair on the same stores.
+``volume set`` keeps the volume. For another mode, it orders a new pair on the same stores. For another group, fence
+level or read mode, it keeps the pair too.
 """
 
 from collections.abc import Sequence
@@ -27,7 +28,7 @@ from storage_model.management.volumes import (
     VolumeResult,
     VolumeSetRequest,
 )
-from storage_model.pair.states import PairRole
+from storage_model.pair.states import PairRole, PairState
 from target.ceph.rbd_snapshots import NAME_PREFIX
 from target.ceph.rbd_volume import RbdVolume
 from target.configuration.volumes import Pending, check_name
@@ -294,7 +295,7 @@ async def _unpair(
 
 @handles(VOLUME_SET)
 async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
-    """Start or stop replicating a volume, or change its mode, group or fence level."""
+    """Start or stop replicating a volume, or change its mode, group, fence level or read mode."""
     name = check_name(request.name, "volume name")
     if (config := open_volume(context, name).config) is not None:
         config.check_not_in_vault()
@@ -310,15 +311,19 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
                 f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
             )
         volume = replicas[0][1]
-        settings = _merge_settings(context, volume.settings, request)
+        entry = change.catalog.volumes.get(name) if volume.has_pair else None
+        ordered = volume.settings if entry is None else volume.settings.with_pair_settings(entry.settings)
+        settings = _merge_settings(context, ordered, request)
         if settings.mode is Mode.LOCAL and not volume.is_paired and _find_reconfiguration(change, name):
             await _abandon_reconfiguration(change, name)
         elif settings.mode is Mode.LOCAL and volume.has_pair:
             await _stop_replicating(change, before, name, settings)
         elif settings.mode is Mode.LOCAL and settings != volume.settings:
             await _regroup_local(change, replicas[0], name, settings)
-        elif volume.has_pair and settings != volume.settings:
+        elif volume.has_pair and settings.mode is not volume.settings.mode:
             await _replicate_again(change, before, name, settings)
+        elif volume.has_pair and not settings == ordered == volume.settings:
+            await _change_settings(change, before, name, settings)
         elif settings.mode is not Mode.LOCAL and (addition := await add.plan_addition(change, before, name, settings)):
             await context.present(addition.plan)
             await add.replicate(change, name, addition)
@@ -332,6 +337,8 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
 def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
     mode = request.mode or settings.mode
     add.check_fence(request.fence, mode)
+    add.check_reads(request.reads, mode)
+    settings = replace(settings, reads=(request.reads or settings.reads) if mode is Mode.STRETCHED else "confirmed")
     if mode is Mode.LOCAL:
         default = choose_local_group(context.array.volumes.groups, request.name, settings)
         group = default if request.group is None else check_name(request.group, "--group")
@@ -436,35 +443,84 @@ async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
     return Plan(space=await list_space_needs(context, {volume.name: data_bytes}))
 
 
-async def _replicate_again(
-    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
-) -> None:
-    """Replace the pair by one with other ``settings``. The P-VOL serves its hosts throughout."""
-    context, replicas = (
-        change.context,
-        sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL),
-    )
+def _list_paired(sites: Sequence[InspectedSite], name: str) -> list[tuple[InspectedSite, VolumeFacts]]:
+    """Return both replicas, the P-VOL first. Raises UserError unless they are paired, and commands may change them."""
+    replicas = sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL)
     if len(replicas) < 2 or not all(volume.is_paired for _, volume in replicas):
         raise UserError(f"volume {name} is not paired at both sites", fix="see pairvol health")
-    (source, p_vol), (target, s_vol) = replicas
-    _check_source(source, p_vol, name)
-    _check_managed(target, s_vol, name)
-    await _check_disks(replicas, name)
+    for site, volume in replicas:
+        _check_managed(site, volume, name)
+    return replicas
+
+
+def _plan_group(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> tuple[Loss, ...]:
+    """Return what a replicated volume loses in the group of ``settings``. Raises UserError if it cannot be there."""
+    context = change.context
+    replicas = _list_paired(sites, name)
+    source, p_vol = replicas[0]
     check_rules(context, sites, name, settings)
+    if settings.group == p_vol.settings.group and settings.mode is p_vol.settings.mode:
+        return ()
     add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
-    dead_hosts = list_dead_hosts(sites, name, replicas)
-    copy = f"the replica of {name} at {target.facts.name}"
-    duration = "for a moment" if settings.mode is Mode.STRETCHED else "as long as that is the passive one"
-    losses = (
-        Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
+    return (
         *list_schedule_losses(context, name, p_vol.settings.group, settings.group),
         *add.plan_inherited_backups(context, name, sites, settings.group).losses,
-        *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(
             Loss(LossKind.SNAPSHOTS, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
             for site, volume in replicas
             for each in (volume.group_snapshots if settings.group != volume.settings.group else ())
         ),
+    )
+
+
+async def _change_settings(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> None:
+    """Give the pair another group, fence level or read mode. It keeps mirroring, and both sites keep serving hosts."""
+    context = change.context
+    replicas = _list_paired(sites, name)
+    in_force = replicas[0][1].settings
+    control = open_volume(context, name).control
+    if (before := change.catalog.volumes.get(name)) is None or before.removal is not None or control is None:
+        raise UserError(f"an earlier command is removing the pair of {name}", fix="see pairvol health")
+    if control.replica.state is not PairState.PAIR and settings != in_force:
+        raise UserError(
+            f"volume {name} is {control.replica.state.label}, and its settings can change only while it is in sync",
+            fix="repeat the command when it is; see pairvol health",
+        )
+    await _check_disks(replicas, name)
+    action = f"give volume {name} group {settings.group}, fence level {settings.fence} and {settings.reads} reads"
+    await context.present(Plan((action,), _plan_group(change, sites, name, settings)))
+    entry = replace(before, settings=before.settings.with_pair_settings(settings))
+    try:
+        await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+    except Unfinished:
+        raise
+    except UserError:  # a site has refused the settings, so they have not come into force
+        with suppress(UserError):
+            await change.commit(lambda catalog: catalog.with_volume(name, before), name_volume(name))
+        raise
+
+
+async def _replicate_again(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> None:
+    """Replace the pair by one of another mode. The P-VOL serves its hosts throughout."""
+    context = change.context
+    replicas = _list_paired(sites, name)
+    (source, p_vol), (target, s_vol) = replicas
+    _check_source(source, p_vol, name)
+    await _check_disks(replicas, name)
+    group_losses = _plan_group(change, sites, name, settings)
+    dead_hosts = list_dead_hosts(sites, name, replicas)
+    copy = f"the replica of {name} at {target.facts.name}"
+    duration = "for a moment" if settings.mode is Mode.STRETCHED else "as long as that is the passive one"
+    losses = (
+        Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
+        *group_losses,
+        *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
     plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses)

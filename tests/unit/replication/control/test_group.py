@@ -464,7 +464,7 @@ async def test_group_with_different_members_at_peer_stays_disconnected(group: Gr
     await group.mirror()
     await group.disconnect()
     advertised = group.b.advertised_pairs()
-    advertised["log"] = replace(advertised["log"], group="")
+    del advertised["log"]
     group.wire.up = True
     group.a.on_link_up(advertised)
     await group.quiet()

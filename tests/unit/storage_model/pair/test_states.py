@@ -24,6 +24,7 @@ NORMAL = {
     PairVerb.DELETE: {replica: SMPL for replica in ROLE_STATES if replica != SMPL},
     PairVerb.RELEASE: {(P, COPY): (P, COPY), (P, PAIR): (P, PAIR), (P, PSUS): (P, PSUS), (P, PSUE): (P, PSUE)},
     PairVerb.SELECT_ARBITER: {(P, PAIR): (P, PAIR)},
+    PairVerb.CONFIGURE: {(P, PAIR): (P, PAIR)},
     PairVerb.GROW: {(P, PAIR): (P, PAIR), (P, PSUS): (P, PSUS)},
     PairVerb.HAND_OVER: {(P, PAIR): (S, PSUE), (P, PSUE): (S, PSUE), (S, PAIR): (S, PSUE)},
     PairVerb.TAKEOVER: {(P, PSUE): (P, PSUE), (S, PSUS): (P, PSUE), (S, PSUE): (P, PSUE)},
