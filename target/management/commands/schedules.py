@@ -121,6 +121,11 @@ async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old
     loss = Loss(LossKind.SNAPSHOTS, f"all but the newest {new.keep} scheduled snapshots of {name} are deleted")
     is_reduced = bool(old and new.keep < old.keep and (count > new.keep or listed.notes))
     is_reduced |= (old is None or is_held) and count > new.keep
+    is_replicated = any(each.pair for each in context.array.volumes.groups.select(name))
+    if old is None and is_replicated and listed.notes and not is_reduced:  # the peer's snapshots cannot be counted
+        text = f"any snapshots that an earlier schedule has left at {context.array.config.peer_site_name} expire"
+        loss = Loss(LossKind.SNAPSHOTS, text)
+        is_reduced = True
     action = f"take a snapshot of {name} every {format_interval(new.every_seconds)}, and keep {new.keep}"
     return Plan((action,), (loss,) if is_reduced else ())
 

@@ -226,8 +226,9 @@ async def ended_schedule_is_not_revived_by_a_concurrent_change(world: World) -> 
 @scenario
 async def overridden_schedule_deletes_no_snapshot_until_it_is_confirmed(world: World) -> None:
     async with _partitioned(world):
-        await world.must("snapshot schedule log --every 1d --keep 2")
-        await world.must("snapshot schedule log --every 3s --keep 2", "paris")
+        await _expect_refusal(world, "snapshot schedule log --every 1d --keep 2", "earlier schedule has left at paris")
+        await world.must("snapshot schedule log --every 1d --keep 2 --force")
+        await world.must("snapshot schedule log --every 3s --keep 2 --force", "paris")
     assert await _count_snapshots(world, "log") > 2
     (command,) = await _expect_finding(world, "overridden", "--every 1d")
     await _expect_refusal(world, command.removeprefix("pairvol "), "all but the newest 2 scheduled snapshots")
@@ -240,8 +241,8 @@ async def overridden_schedule_deletes_no_snapshot_until_it_is_confirmed(world: W
 async def schedules_on_a_volume_and_on_its_group_are_a_conflict(world: World) -> None:
     await world.must("volume add wal 1M --active-passive --group log")
     async with _partitioned(world):
-        await world.must("snapshot schedule log --every 3s --keep 1")
-        await world.must("snapshot schedule wal --every 1d --keep 1", "paris")
+        await world.must("snapshot schedule log --every 3s --keep 1 --force")
+        await world.must("snapshot schedule wal --every 1d --keep 1 --force", "paris")
     assert await _count_snapshots(world, "log") > 2
     command, _ = await _expect_finding(world, "conflict", "the schedule of log includes volume wal")
     await _follow(world, command)
@@ -253,7 +254,7 @@ async def schedules_on_a_volume_and_on_its_group_are_a_conflict(world: World) ->
 async def schedule_of_a_volume_that_the_other_site_has_removed_is_a_conflict(world: World) -> None:
     async with _partitioned(world):
         await world.must("volume remove log --force")
-        await world.must("snapshot schedule log --every 1d --keep 1", "paris")
+        await world.must("snapshot schedule log --every 1d --keep 1 --force", "paris")
     (command,) = await _expect_finding(world, "conflict", "no such volume or group")
     await _follow(world, command)
     await _expect_healthy(world)
