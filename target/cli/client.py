@@ -145,7 +145,8 @@ class Call(Generic[RequestT, ResultT]):
                 with closing(ProgressView()) as view:
                     reply = await api.run(self.spec.name, args.request, view.show)
         except asyncio.CancelledError:  # Ctrl-C
-            print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
+            if not self.spec.is_read_only:
+                print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
             raise
         if DRY_RUN in args.request:
             return print_plan(args, decode_result(Plan, reply), is_confirmed=args.force)

@@ -130,7 +130,7 @@ async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> 
         await arrays.create(0)
         status, _, error = await cli(a, "volume", "verify", "g")
         assert status == 2 and error.startswith(
-            "pairvol: verify data1: it is not in sync; no verify was started for the group\n"
+            "pairvol: verify data1: the volume is not paired; no verify was started for the group; create the pair"
         )
         assert await cli(a, "volume", "verify", "data0") == (0, "data0: 4.0 MiB compared, equal\n", "")
         with (arrays.b.state / "data0.vol").open("r+b") as file:  # silent corruption, bypassing the array
@@ -167,13 +167,12 @@ async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path
 
         await wait_until(moving, within=15, what="a copy with a speed")
         _, output, _ = await cli(a, "cci", "pairdisplay", "-v", "data0")
-        assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy, " in output and " s remaining\n" in output
+        assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy\n" in output
+        assert re.search(r"^copying data0: \d+%, .*/s, \d+ s remaining$", output, re.MULTILINE)
         assert (await cli(a, "pair", "throttle", "data0", "unlimited"))[::2] == (0, "")
         await arrays.a.until(0, PairState.PAIR)  # this would take four minutes at the old rate
-        assert (await cli(b, "pair", "throttle", "data0", "2MiB"))[::2] == (
-            0, "pairvol: throttle data0: no effect until a swap; set the rate at array 30095\n",
-        )  # fmt: skip
-        assert (await arrays.b.status(0)).copy_rate == 2 << 20
+        assert (await cli(b, "pair", "throttle", "data0", "2MiB"))[::2] == (0, "")
+        assert (await arrays.a.status(0)).copy_rate == (await arrays.b.status(0)).copy_rate == 2 << 20
         assert (await cli(a, "pair", "throttle", "data0", "4MiB"))[::2] == (0, "")
         assert (await cli(a, "volume", "verify", "data0", "--no-wait"))[0] == 0
         async with watching(a, "data0") as lines:

@@ -124,3 +124,14 @@ def test_new_sites_are_healthy_and_accept_commands(array_pair: ArrayPair) -> Non
     assert array_pair.a.volume(2).read() == BLOCK
     with pytest.raises(UserError, match="is at site a"):
         array_pair.b.host(name="node-a")
+
+
+def test_takeover_takes_no_command_lock(array_pair: ArrayPair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A command that is stuck on the lost site may hold it."""
+    array_pair.wait_until_mirrored()
+    array_pair.a.kill()
+    survivor = array_pair.b.host()
+    assert survivor.send(RESERVE).status == CONFLICT
+    monkeypatch.delattr("target.management.execution.jobs.Jobs.locked")
+    array_pair.b.pairvol("pair", "takeover", "cluster", "--force", "--owner", survivor.initiator_name)
+    assert array_pair.owner == survivor.initiator_name

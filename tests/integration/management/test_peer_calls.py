@@ -34,6 +34,8 @@ async def bench() -> AsyncIterator[Bench]:
     array = Mock()
     array.config.serial, array.config.remote_copy.peer_serial = "30095", "30096"
     array.config.state_dir = None
+    array.peer.controls = {}
+    array.restores.running = {}
     service = ManagementService(array, Mock(wait_for_reload=AsyncMock()))
     service._is_started.set()
     peer = RpcConnection(lambda frame: call_soon(array.peer.rpc.receive, frame), reject_call)
