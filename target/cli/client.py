@@ -7,9 +7,8 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, closing, nullcontext
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
 from storage_model.management.plan import Plan
@@ -23,15 +22,17 @@ from target.cli.connection import (
     add_connection_arguments,
     is_portal,
     open_api,
-    open_session,
     select_array,
     select_endpoints,
 )
 from target.cli.progress_view import ProgressView
 from target.pair_control.exit_codes import OK
 
+if TYPE_CHECKING:
+    from initiator_shim.initiator.transport import IscsiSession
+
 ConnectionT = TypeVar("ConnectionT")
-Runner = Callable[[IscsiSession, argparse.Namespace], Awaitable[int]]
+Runner = Callable[["IscsiSession", argparse.Namespace], Awaitable[int]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +68,7 @@ class ConnectedCommand(Command, Generic[ConnectionT]):
 
 
 @dataclass(frozen=True, slots=True)
-class ScsiCommand(ConnectedCommand[IscsiSession]):
+class ScsiCommand(ConnectedCommand["IscsiSession"]):
     """A command that sends CDBs on an iSCSI session."""
 
     _: KW_ONLY
@@ -83,6 +84,8 @@ class ScsiCommand(ConnectedCommand[IscsiSession]):
         add_connection_arguments(parser, has_chap=True)
 
     async def log_in_and_run(self, args: argparse.Namespace) -> int:
+        from target.cli.scsi_session import open_session  # imported lazily: see that module
+
         array, flag = (args.peer, "--peer") if self.runs_at_peer(args) else (select_array(args), "--array")
         async with open_session(array, flag, args) as session:
             run = self.dry_run if self.dry_run is not None and args.dry_run else self.run
@@ -103,17 +106,24 @@ class ApiCommand(ConnectedCommand[ApiClient]):
 
     async def log_in_and_run(self, args: argparse.Namespace) -> int:
         *preferred, last = select_endpoints(select_array(args), "--array", args, self.get_site_rule(args))
-        if self.run_at_portal is not None and is_portal(last.url):
-            async with open_session(last.url, "--array", args) as session:
-                return await self.run_at_portal(session, args)
+        if is_portal(last.url):
+            return await self._run_at_url(last.url, args)
         for endpoint in preferred:
             try:
-                async with open_api(endpoint, args) as api:
+                with open_api(endpoint, args) as api:
                     return await self.run(api, args)
             except CannotConnect as error:
                 print_error(f"{error.problem}; trying the other site")
-        async with open_api(last, args) as api:
+        with open_api(last, args) as api:
             return await self.run(api, args)
+
+    async def _run_at_url(self, url: str, args: argparse.Namespace) -> int:
+        from target.cli.scsi_session import find_api, open_session  # imported lazily: see that module
+
+        async with open_session(url, "--array", args) as session:
+            if self.run_at_portal is not None:
+                return await self.run_at_portal(session, args)
+            return await self.run(await find_api(session, args.timeout_seconds), args)
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,3 +238,14 @@ def print_result(args: argparse.Namespace, result: JsonObject, text: str) -> Non
     """Print ``result`` as JSON if the command line has --json, and otherwise ``text``."""
     if output := json.dumps(result, indent=2) if args.json else text:
         print(output, flush=True)
+
+
+def add_name(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
+    """Add NAME, which selects the pairs of a volume or a group."""
+    text = "name of a volume or a group" + (" (default: all)" if is_optional else "")
+    parser.add_argument("name", nargs="?" if is_optional else None, metavar="NAME", help=text)
+    parser.add_argument("--single", action="store_true", help="only the volume NAME, and not its group")
+
+
+def add_json(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")

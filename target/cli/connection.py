@@ -4,50 +4,27 @@ import argparse
 import math
 import os
 import re
-import secrets
 import shlex
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from enum import Enum, auto
 from pathlib import Path
 
-from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
-from initiator_shim.config import UnitUrl, parse_unit_url
-from initiator_shim.initiator.logical_units import report_luns
-from initiator_shim.initiator.session_errors import (
-    CommandTimeout,
-    ConnectionFailed,
-    LoginRefused,
-    SessionError,
-    SessionLost,
-)
-from initiator_shim.initiator.transport import IscsiSession, RetryingSession
-from initiator_shim.pair_client import PairRefused, report_array
+from initiator_shim.chap_arguments import add_chap_arguments
 from storage_model.errors import ErrorCode, UserError
-from storage_model.management.command import CommandSpec, RequestT, ResultT
-from storage_model.options.address import Address, format_address
 from storage_model.process.locations import (
     ADMIN_SOCKET,
-    ISCSI_SOCKET,
     LOCK_FILE,
     SYSTEM_STATE_DIR,
     default_state_dir,
     has_site_record,
     is_witness_dir,
 )
-from storage_model.protocol.management import SESSION_HEADER
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
-from storage_model.standards.iscsi_codes import LoginStatus
 from target.api.client import ApiClient, CannotConnect
 from target.cli.profile import API_SCHEME, FROM_PROFILE, Endpoint, find_profile, load_profile
 
-_DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
-_API_FIX = (
-    "on the array's machine, use -a STATE_DIR, which needs no account; elsewhere, use the profile that"
-    " pairvol token add prints there"
-)
-_ACCOUNT_FAILURES = (LoginStatus.AUTHENTICATION_FAILURE, LoginStatus.AUTHORIZATION_FAILURE)
+DEFAULT_ARRAY_URL = "iscsi://127.0.0.1:3260"
 
 
 class SiteRule(Enum):
@@ -110,7 +87,7 @@ def select_array(args: argparse.Namespace) -> str:
     if os.path.exists(find_profile()):
         return FROM_PROFILE
     is_protected = os.path.lexists(SYSTEM_STATE_DIR) and not os.access(SYSTEM_STATE_DIR, os.X_OK)
-    return str(SYSTEM_STATE_DIR) if is_protected else _DEFAULT_ARRAY_URL
+    return str(SYSTEM_STATE_DIR) if is_protected else DEFAULT_ARRAY_URL
 
 
 def is_portal(array: str) -> bool:
@@ -118,108 +95,18 @@ def is_portal(array: str) -> bool:
     return "://" in array and not array.startswith(API_SCHEME)
 
 
-@asynccontextmanager
-async def open_api(endpoint: Endpoint, args: argparse.Namespace) -> AsyncIterator[ApiClient]:
-    """Yield the API client for ``endpoint``. Raises UserError."""
+@contextmanager
+def open_api(endpoint: Endpoint, args: argparse.Namespace) -> Iterator[ApiClient]:
+    """Yield the API client for a state directory or a site of a profile. Raises UserError."""
     if (remote := endpoint.remote) is not None:
         api = ApiClient.over_tls(remote.address, remote.fingerprint, remote.token, args.timeout_seconds)
         yield replace(api, label=f"{endpoint.site} ({remote.address})")
-    elif is_portal(endpoint.url):
-        async with open_session(endpoint.url, "--array", args) as session:
-            yield await _find_api(session, args.timeout_seconds)
     else:
-        _find_socket(endpoint.url, ADMIN_SOCKET, "--array")
+        find_socket(endpoint.url, ADMIN_SOCKET, "--array")
         try:
             yield ApiClient.on_admin_socket(endpoint.url, args.timeout_seconds)
         except CannotConnect:  # the socket of a killed array
-            raise _not_running(endpoint.url) from None
-
-
-async def call_array(
-    session: IscsiSession, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
-) -> ResultT:
-    """Run a command in the array of ``session``. Raises UserError, also if that is not on this machine."""
-    return await (await _find_api(session, timeout)).call(spec, request)
-
-
-async def _find_api(session: IscsiSession, timeout: float) -> ApiClient:
-    """Return a client for the admin socket of the array at the other end of ``session``, valid while that is open.
-
-    The target names the socket, but the array there runs a command only if this TCP connection ends at it. Otherwise
-    any target could redirect a command to an array of this machine, with the rights of the user.
-    """
-    if isinstance(session, _LocalSession):
-        return ApiClient.on_admin_socket(session.state_dir, timeout)
-    lun = min(await report_luns(session, timeout), default=0)
-    try:
-        state_dir = (await report_array(session, lun, timeout)).state_dir
-    except PairRefused:
-        state_dir = ""
-    if not (state_dir and _is_accessible(Path(state_dir, ADMIN_SOCKET))):
-        raise UserError("this command needs the array's API, which a portal does not offer", fix=_API_FIX)
-    api = ApiClient.on_admin_socket(state_dir, timeout)
-    return replace(api, headers={SESSION_HEADER: " ".join(map(format_address, session.tcp_ends))})
-
-
-def _is_accessible(path: Path) -> bool:
-    return os.path.exists(path) and os.access(path, os.W_OK)  # exists() tolerates a malformed path
-
-
-class _LocalSession(RetryingSession):
-    """A session on the Unix socket in ``state_dir``."""
-
-    state_dir = ""
-
-
-@asynccontextmanager
-async def open_session(array: str, flag: str, args: argparse.Namespace) -> AsyncIterator[IscsiSession]:
-    """Log in to ``array``, the value of the option ``flag``, and log out on exit. Raises UserError.
-
-    A SessionError raised inside the block gets the array's address, because a command may use two sessions.
-    """
-    if any(each.remote is not None for each in select_endpoints(array, flag, args, SiteRule.ANY)):
-        fix = f"give {flag} a state directory or iscsi://HOST[:PORT]"
-        raise UserError(f"{args.verb} sends SCSI commands, which the API of a profile does not carry", fix=fix)
-    is_url = is_portal(array)
-    if is_url:
-        unit = parse_unit_url(array, flag)
-    else:
-        unit = UnitUrl(Address(_find_socket(array, ISCSI_SOCKET, flag), 0), None, None)
-    session = None
-    try:
-        session = await _log_in(RetryingSession if is_url else _LocalSession, unit, args)
-        if isinstance(session, _LocalSession):
-            session.state_dir = array
-        try:
-            yield session
-        finally:
-            await session.logout()
-    except SessionError as error:
-        if session is None and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
-            raise _not_running(array) from None
-        address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
-        is_default = args.array is None and array == _DEFAULT_ARRAY_URL
-        raise _explain(error, address, is_login=session is None, is_default=is_default) from None
-
-
-def _explain(error: SessionError, address: str, *, is_login: bool, is_default: bool) -> UserError:
-    problem = str(error) if isinstance(error, ConnectionFailed) else f"{address}: {error}"
-    if isinstance(error, LoginRefused) and error.status in _ACCOUNT_FAILURES:
-        return UserError(problem, fix=_API_FIX, code=ErrorCode.UNAUTHORIZED)
-    code = ErrorCode.UNREACHABLE if isinstance(error, SessionLost | CommandTimeout) else ErrorCode.REFUSED
-    fix = ""
-    if is_login and is_default:
-        fix = "start pairvol serve, or select an array with -a STATE_DIR or -a iscsi://HOST"
-    elif is_login and code is ErrorCode.UNREACHABLE:
-        fix = "check that the array is running, and give the address and port of its iSCSI portal"
-    return UserError(problem, fix=fix, code=code)
-
-
-async def _log_in(kind: type[IscsiSession], unit: UnitUrl, args: argparse.Namespace) -> IscsiSession:
-    isid = b"\x80" + secrets.token_bytes(5)  # random, so that concurrent pairvol runs are distinct I_T nexuses
-    host, port = unit.address
-    chap = load_chap_credentials(args) if "mutual_user" in args else None
-    return await kind.connect(host, port, unit.target_name, ADMIN_INITIATOR_NAME, isid, args.timeout_seconds, chap=chap)
+            raise explain_not_running(endpoint.url) from None
 
 
 def select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: SiteRule) -> list[Endpoint]:
@@ -251,7 +138,7 @@ def _format_start(state_dir: str) -> str:
     )
 
 
-def _not_running(state_dir: str) -> UserError:
+def explain_not_running(state_dir: str) -> UserError:
     if is_witness_dir(Path(state_dir)):
         return UserError(
             f"{state_dir} is the state directory of a witness",
@@ -263,7 +150,7 @@ def _not_running(state_dir: str) -> UserError:
     return CannotConnect(f"no array is running on {state_dir}", fix=f"start {_format_start(state_dir)}")
 
 
-def _find_socket(state_dir: str, name: str, flag: str) -> str:
+def find_socket(state_dir: str, name: str, flag: str) -> str:
     """Return the path of the socket ``name`` in ``state_dir``. Raises UserError if it is missing or inaccessible."""
     path = os.path.abspath(os.path.join(state_dir, name))
     try:
@@ -280,5 +167,5 @@ def _find_socket(state_dir: str, name: str, flag: str) -> str:
             if is_address:
                 fix += "; a site from pairvol init needs the profile that pairvol token add prints there"
             raise UserError(problem, fix=fix) from None
-        raise _not_running(state_dir) from None
+        raise explain_not_running(state_dir) from None
     return path

@@ -9,17 +9,10 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.management.pair import PAIR_USAGE, PairUsage, UsageRequest
 from target.cli.client import Runner
-from target.cli.connection import call_array
 from target.cli.scsi_pairs import ScsiPairs
+from target.cli.scsi_session import call_array
 from target.pair_control.display import PairUnit, as_json
 from target.pair_control.selection import Selection, find_selected
-
-
-def add_name(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:
-    """Add NAME, which selects the pairs of a volume or a group."""
-    text = "name of a volume or a group" + (" (default: all)" if is_optional else "")
-    parser.add_argument("name", nargs="?" if is_optional else None, metavar="NAME", help=text)
-    parser.add_argument("--single", action="store_true", help="only the volume NAME, and not its group")
 
 
 def add_cci_selection(parser: argparse.ArgumentParser) -> None:
@@ -28,10 +21,6 @@ def add_cci_selection(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", metavar="NAME", help="name of a pair or a consistency group")
     parser.add_argument("-g", dest="group", metavar="GROUP", help="select the pairs of this consistency group")
     parser.add_argument("-d", dest="pair", metavar="PAIR", help="select this pair (with -g: within that group)")
-
-
-def add_json(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
 def add_peer(parser: argparse.ArgumentParser, text: str) -> None:

@@ -12,10 +12,9 @@ from storage_model.management.plan import Plan
 from storage_model.protocol.array_report import UnitReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.standards.scsi_sense import AscAscq
-from target.cli.client import ScsiCommand, print_plan
+from target.cli.client import ScsiCommand, add_json, print_plan
 from target.cli.connection import SiteRule
 from target.cli.scsi_pairs import ScsiPairs
-from target.cli.selection import add_json
 from target.pair_control.exit_codes import OK
 from target.pair_control.hints import general_hint
 from target.pair_control.selection import find_volume

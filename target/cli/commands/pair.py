@@ -23,10 +23,10 @@ from storage_model.management.pair import (
     WaitState,
 )
 from storage_model.options.sizes import format_bytes, parse_copy_rate
-from target.cli.client import array_command
+from target.cli.client import add_name, array_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.connection import SiteRule, parse_seconds
-from target.cli.selection import add_name, add_owner
+from target.cli.selection import add_owner
 from target.pair_control.commands import check_resync
 from target.pair_control.exit_codes import NOT_REACHED, OK
 from target.pair_control.steps import parse_owner

@@ -6,23 +6,25 @@ import json
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
-from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.health.report import Health
 from storage_model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from storage_model.protocol.array_report import ArrayReport
 from target.api.client import ApiClient
 from target.cli.array_view import format_array_report
-from target.cli.client import ApiCommand, print_result
+from target.cli.client import ApiCommand, add_json, add_name, print_result
 from target.cli.connection import SiteRule, parse_seconds
 from target.cli.health_view import format_health, format_status
 from target.cli.live_output import LiveOutput
 from target.cli.progress_view import RateEstimator, format_progress
 from target.cli.scsi_pairs import ScsiPairs
-from target.cli.selection import add_json, add_name
 from target.pair_control.exit_codes import OK
 from target.pair_control.status import report_health, report_status
+
+if TYPE_CHECKING:
+    from initiator_shim.initiator.transport import IscsiSession
 
 _MIN_INTERVAL_SECONDS = 0.05
 _HEALTH_EPILOG = """\
@@ -47,7 +49,7 @@ async def _run_health(api: ApiClient, args: argparse.Namespace) -> int:
     return _print_health(await api.call(HEALTH, HealthRequest(args.name, args.single)), args)
 
 
-async def _run_health_at_portal(session: IscsiSession, args: argparse.Namespace) -> int:
+async def _run_health_at_portal(session: "IscsiSession", args: argparse.Namespace) -> int:
     pairs = ScsiPairs(session, args.timeout_seconds)
     return _print_health(await report_health(pairs, HealthRequest(args.name, args.single)), args)
 
@@ -95,7 +97,7 @@ async def _run_status(api: ApiClient, args: argparse.Namespace) -> int:
     return await _print_status(partial(api.call, STATUS), args)
 
 
-async def _run_status_at_portal(session: IscsiSession, args: argparse.Namespace) -> int:
+async def _run_status_at_portal(session: "IscsiSession", args: argparse.Namespace) -> int:
     return await _print_status(partial(report_status, ScsiPairs(session, args.timeout_seconds)), args)
 
 

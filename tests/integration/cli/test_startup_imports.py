@@ -59,6 +59,11 @@ def test_status_does_not_look_up_the_version() -> None:
     assert "storage_model.process.version" not in list_modules(f"{program}; print(*sys.modules)")
 
 
+def test_status_imports_neither_the_iscsi_initiator_nor_aiohttp() -> None:
+    program = "import sys; from target.cli.arguments import parse_arguments; parse_arguments(['status'])"
+    assert list_modules(f"{program}; print(*sys.modules)").isdisjoint({"initiator_shim.initiator.transport", "aiohttp"})
+
+
 @pytest.mark.parametrize("option", ["--config", "--state-dir"])
 def test_other_arrays_leave_no_import_for_later(option: str, tmp_path: Path) -> None:
     (file := tmp_path / "a.toml").write_text('array = {}\nvolumes = [{name = "v", size = "1M"}]')

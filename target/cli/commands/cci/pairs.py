@@ -9,16 +9,16 @@ from storage_model.errors import UserError
 from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from target.cli.client import ScsiCommand, print_plan
+from target.cli.client import ScsiCommand, add_json, print_plan
 from target.cli.command import print_error
-from target.cli.connection import SiteRule, open_session
+from target.cli.connection import SiteRule
 from target.cli.health_view import format_findings
 from target.cli.progress_view import ProgressView, format_progress
 from target.cli.scsi_pairs import ScsiPairs
+from target.cli.scsi_session import open_session
 from target.cli.selection import (
     SessionPairs,
     add_cci_selection,
-    add_json,
     add_peer,
     check_optional_selection,
     listing_pairs,

@@ -6,16 +6,10 @@ import json
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.pair.states import PairState
-from target.cli.client import ScsiCommand
+from target.cli.client import ScsiCommand, add_json
 from target.cli.command import print_error
 from target.cli.connection import SiteRule, parse_seconds
-from target.cli.selection import (
-    SessionPairs,
-    add_cci_selection,
-    add_json,
-    listing_pairs,
-    selected_name,
-)
+from target.cli.selection import SessionPairs, add_cci_selection, listing_pairs, selected_name
 from target.pair_control.access import refresh_status
 from target.pair_control.cci import check_currency
 from target.pair_control.display import STATES, as_json, parse_state, state_label
