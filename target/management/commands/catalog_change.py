@@ -54,8 +54,19 @@ class CatalogChange:
         problem of a site. The change stays committed in both cases.
         """
         self.context.require_plan()
-        await self.context.catalog.change(lambda catalog: compute(catalog).without_overridden(subjects))
+
+        def change(catalog: Catalog) -> Catalog:
+            return compute(catalog).without_overridden(subjects)
+
+        # A version without a difference makes the reconcilers try again, but takes a place in the limited history.
+        if change(self.catalog) != self.catalog or not self._is_applied(subjects):
+            await self.context.catalog.change(change)
         await self._wait(subjects)
+
+    def _is_applied(self, subjects: tuple[str, ...]) -> bool:
+        with suppress(UserError):
+            return not self._find_busy_site(subjects)
+        return False
 
     async def commit_hosts(self, hosts: Mapping[str, Host | None]) -> None:
         """Run :meth:`commit` for ``Catalog.with_hosts``, and update the witness at once if the peer is absent."""

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
+from target.state.site_files import SiteFiles
 from tests.simulation.management.invocations import NODE
 from tests.simulation.management.state_disk import read_image
 from tests.simulation.management.world import ADDRESSES, World
@@ -208,6 +209,17 @@ async def mutual_chap_from_one_site_and_no_chap_from_the_other_is_a_conflict(wor
     command, _ = await _expect_finding(world, "conflict", "has mutual CHAP, which requires CHAP")
     await _follow(world, command)
     await _expect_healthy(world)
+
+
+@scenario
+async def repeated_command_does_not_fill_the_history(world: World) -> None:
+    def count_changes() -> int:
+        return len(SiteFiles(world.sites["berlin"].disk.root).load_catalog().history)
+
+    await world.must(f"host set {NODE} --near paris")
+    before = count_changes()
+    await world.must(f"host set {NODE} --near paris")
+    assert count_changes() == before
 
 
 @scenario
