@@ -26,6 +26,7 @@ from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.nbd_volume import NbdVolume
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, NetworkVolume
+from target.volumes.path_errors import CephUnreachable
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import PairMarker, generate_volume_id
 
@@ -84,10 +85,7 @@ async def open_backend(
             f"{array.source}: {config.remote_url} is used twice", fix="give each volume its own image or export"
         )
     if config.rbd is not None:
-        backend = await _open_image(config, array)
-        if backend.store.size_bytes < (config.size_bytes or 0):
-            await _grow_at_open(config, backend.store)
-        return backend
+        return await _open_image(config, array)
     if config.nbd is not None:
         export = await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
         return Backend(export, export.volume_id)
@@ -103,11 +101,12 @@ async def open_backend(
         discard=lambda late: cast(FileVolume, late.store).close_now(),
     )
     if old_size_bytes is not None:
-        await _grow_at_open(config, backend.store)
+        await grow_to_configured_size(config, backend.store)
     return backend
 
 
-async def _grow_at_open(config: VolumeConfig, store: BackingStore) -> None:
+async def grow_to_configured_size(config: VolumeConfig, store: BackingStore) -> None:
+    """Enlarge a store that has just been opened. A failure is only logged."""
     assert config.size_bytes is not None
     try:
         await store.grow(config.size_bytes)
@@ -123,6 +122,17 @@ async def create_image(config: VolumeConfig, array: ArrayConfig) -> None:
 
     assert config.size_bytes is not None
     await asyncio.to_thread(RbdPool(_name_image(config, array)).create_image, config.size_bytes)
+
+
+async def is_ceph_reachable(config: VolumeConfig, array: ArrayConfig) -> bool:
+    """Return True if the cluster of a volume's RBD image answers, even with a refusal."""
+    from target.ceph.rbd_pool import RbdPool  # see import_deferred_modules
+
+    try:
+        await asyncio.to_thread(RbdPool(_name_image(config, array)).has_image)
+    except UserError as error:
+        return not isinstance(error, CephUnreachable)
+    return True
 
 
 async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:

@@ -24,6 +24,7 @@ from storage_model.management.catalog import Catalog
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.array import Array
+from target.array.backends import is_ceph_reachable
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
@@ -68,6 +69,7 @@ ConfigBuilder = Callable[[Sources], ArrayConfig]
 """A function that derives the configuration, and applies the command-line options. Blocks; raises UserError."""
 RecordChange = Callable[[SiteRecord], SiteRecord]
 Preparation = Callable[[ArrayConfig], Awaitable[None]]
+Undoing = Callable[[], Awaitable[None]]
 Follower = Callable[[ArrayConfig], Awaitable[None]]
 """A function that makes a service match a configuration, and raises UserError if it cannot."""
 
@@ -145,11 +147,13 @@ class Reloader:
     async def reopen_late_stores(self) -> None:
         """Bring each volume online whose store was missing at the start, once it is back. Returns if none is left.
 
-        At boot, a disk can be detected, unlocked or mounted after the array has started.
+        At boot, a disk can be detected, unlocked or mounted after the array has started, and Ceph can start later.
         """
         while missing := self._list_missing_volumes():
             await asyncio.sleep(MISSING_STORE_POLL_SECONDS)
             is_back = [await self._array.storage.served_files.is_in_place(volume) for volume in missing]
+            clusters = {volume.ceph_conf: volume for volume in missing if volume.rbd is not None}
+            is_back += [await is_ceph_reachable(image, self._array.config) for image in clusters.values()]
             try:
                 if any(is_back) and missing == self._list_missing_volumes():
                     await self.reapply()
@@ -173,14 +177,17 @@ class Reloader:
         """Like :meth:`reload`, but read only the secret files again, and examine the backing stores."""
         return await self._apply(lambda sources: sources, prepare, is_reload=prepare is None)
 
-    async def change_record(self, change: RecordChange, prepare: Preparation | None = None) -> None:
+    async def change_record(
+        self, change: RecordChange, prepare: Preparation | None = None, undo: Undoing | None = None
+    ) -> None:
         """Replace the site record with the result of ``change``, which runs on a thread, and reload.
 
-        The record is written before it takes effect, so a restart after a crash completes the change. If the reload
-        fails, it is restored. ``prepare`` receives the validated configuration before either. Raises UserError.
+        The record is written before it takes effect, so a restart after a crash completes the change. ``prepare``
+        receives the validated configuration before either. If the reload then fails, the record is restored, and
+        ``undo`` runs before any other reload. Raises UserError.
         """
         _ = self.files  # which must exist
-        await self._apply(lambda sources: replace(sources, record=change(sources.record)), prepare)
+        await self._apply(lambda sources: replace(sources, record=change(sources.record)), prepare, undo)
 
     async def change_catalog(self, change: Callable[[Catalog], Catalog]) -> None:
         """Put a part of the stored catalog into effect. ``change`` adds it to the one in effect. Raises UserError."""
@@ -192,13 +199,19 @@ class Reloader:
         return await self._threads.run(partial(self._build_config, sources))
 
     async def _apply(
-        self, change: Callable[[Sources], Sources], prepare: Preparation | None, *, is_reload: bool = False
+        self,
+        change: Callable[[Sources], Sources],
+        prepare: Preparation | None,
+        undo: Undoing | None = None,
+        *,
+        is_reload: bool = False,
     ) -> list[str]:
         async with self._lock:
             before, digests = self.config, self._array.secrets.digests
             was_offline = self._array.volumes.offline.volume_names
             try:
-                await self._replace_sources(await self._threads.run(partial(change, self.sources)), prepare)
+                sources = await self._threads.run(partial(change, self.sources))
+                await self._replace_sources(sources, prepare, undo, should_retry_ceph=is_reload)
             except (UserError, VolumeError, OSError) as error:
                 cause, context = UserError.of(error), "configuration not reloaded (the old one remains in effect)"
                 raise cause.within(context) if is_reload else cause from None
@@ -215,7 +228,9 @@ class Reloader:
             log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
             return lines
 
-    async def _replace_sources(self, new: Sources, prepare: Preparation | None) -> None:
+    async def _replace_sources(
+        self, new: Sources, prepare: Preparation | None, undo: Undoing | None, *, should_retry_ceph: bool
+    ) -> None:
         old = self.sources
         config = await self._threads.run(partial(self._build_config, new))
         if prepare is not None:
@@ -227,13 +242,15 @@ class Reloader:
             await self._notify_followers(config)
             if without_moved is not config:
                 await _reload_array(self._array, without_moved)
-            await _reload_array(self._array, config)
+            await _reload_array(self._array, config, should_retry_ceph=should_retry_ceph)
         except Exception:
             self.sources = replace(old, record=self._keep_grown_volumes(old.record, new.record, sizes))
             await self._save_record(self.record, new.record)
             await self._notify_followers(self._config)
             if without_moved is not config:
                 await _reload_array(self._array, self._config)
+            if undo is not None:
+                await undo()
             raise
         self.sources = new
         self._config = config
@@ -265,7 +282,7 @@ class Reloader:
                 log.warning("%s; volumes without a lun key may be renumbered when an earlier one is removed", error)
 
 
-async def _reload_array(array: Array, config: ArrayConfig) -> None:
+async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph: bool = False) -> None:
     """Apply the reloadable parts of ``config``: volumes, pairs, access rules, the link, the witness and others.
 
     Raises UserError if any other setting has changed, and UserError or VolumeError if a change cannot be applied.
@@ -275,7 +292,7 @@ async def _reload_array(array: Array, config: ArrayConfig) -> None:
     config = await keep_equivalent_paths(old, config)
     volumes.exports.check_luns_free(config.volumes)
     secrets = load_secrets(config)
-    offline = await volumes.probe_offline(config)
+    offline = await volumes.probe_offline(config, should_retry_ceph=should_retry_ceph)
     config = offline.remove_from(config)
     changes = volume_changes(old, config)
     sizes = await volumes.find_new_sizes(changes.retained, config.source)

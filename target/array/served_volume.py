@@ -33,7 +33,7 @@ from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
-from target.array.backends import Backend, BackingStore, has_atomic_writes, is_stalled
+from target.array.backends import Backend, BackingStore, grow_to_configured_size, has_atomic_writes, is_stalled
 from target.array.emulation import list_missing_features, make_features, make_identity
 from target.array.storage import Storage
 from target.array.store_identity import StoreIdentity
@@ -425,6 +425,8 @@ async def open_store(
             await storage.served_files.check_not_copy(backend.path, backend.volume_id, config.name, array.volumes)
         if config.remote_url is not None:
             await identity.examine_remote_store(backend)
+            if backend.store.size_bytes < (config.size_bytes or 0):
+                await grow_to_configured_size(config, backend.store)
         elif found_id and backend.regular_file is not None:
             await identity.separate_wwid(found_id)
         elif was_served and found_id is None and backend.path is not None:  # the operator has created an empty file

@@ -91,12 +91,18 @@ class StoreIdentity:
         return found
 
     async def examine_remote_store(self, backend: Backend) -> None:
-        """Raise ForeignStore if an open NBD export or RBD image is not the replica, and has data."""
-        if self.pair and backend.volume_id not in ("", *(recorded := self.list_recorded_ids())) and recorded:
-            from target.replication.resync.data_scan import has_data  # see import_deferred_modules
+        """Raise ForeignStore if an open NBD export or RBD image is not the recorded one.
 
-            if await has_data(backend.store):
-                raise self._describe(str(self.volume.remote_url), backend.volume_id, recorded[0])
+        A replica without data is harmless, because a resync fills it. Gateways share their image, and do not own it.
+        """
+        from target.replication.resync.data_scan import has_data  # see import_deferred_modules
+
+        recorded = self.list_recorded_ids()
+        if not recorded or backend.volume_id in ("", *recorded):
+            return
+        is_own_image = self.volume.rbd is not None and self.volume.is_managed
+        if await has_data(backend.store) if self.pair else is_own_image:
+            raise self._describe(str(self.volume.remote_url), backend.volume_id, recorded[0])
 
     async def separate_wwid(self, volume_id: str) -> None:
         """Give a file that arrives with an ID a WWID of its own, if the array has a peer. Raises MediumFailure.

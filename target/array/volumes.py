@@ -60,6 +60,7 @@ from target.state.metadata_store import ServedFile
 from target.volumes.file_system import count_allocated_bytes
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
+from target.volumes.path_errors import CephUnreachable
 from target.volumes.shutdown import close_volumes
 from target.volumes.store_access import StoreUnresponsive, access_store
 from target.volumes.volume_identity import check_unique_volume_ids
@@ -168,7 +169,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """Open all volumes that can be served, and start their pairs. Raises UserError, VolumeError or OSError."""
         async with self._opening_stores(self.config, self.config.volumes) as (offline, backends):
             has_doubt = any(type(cause.error) in DOUBTS for cause in offline.volumes.values())
-            if offline.volumes and not (backends or offline.pairs or has_doubt):  # nothing to serve, report or accept
+            needs_commands = has_doubt or any(volume.is_managed for volume in offline.volumes)
+            if offline.volumes and not (backends or offline.pairs or needs_commands):  # nothing to serve or repair
                 raise next(iter(offline.volumes.values())).error
             self.config = config = offline.remove_from(self.config)
             await self._check_wwids_and_sizes(config, backends, {})
@@ -196,14 +198,20 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             check_none_added(OfflineSet(), offline)
             await self._check_wwids_and_sizes(self.config, backends, {})
 
-    async def probe_offline(self, config: ArrayConfig) -> OfflineSet:
+    async def probe_offline(self, config: ArrayConfig, *, should_retry_ceph: bool) -> OfflineSet:
         """Try the offline volumes again for a reload, and return the part of ``config`` that stays offline.
 
+        A Ceph cluster that was unreachable would delay every command, and is only tried if ``should_retry_ceph``.
         Raises UserError if ``config`` contradicts a pair that is online.
         """
         names = self.offline.volume_names
         retried = [volume for volume in config.volumes if volume.name in names]
-        async with self._opening_stores(config, retried) as (offline, _):
+        unreachable = {
+            volume.ceph_conf: cause.error
+            for volume, cause in self.offline.volumes.items()
+            if isinstance(cause.error, CephUnreachable) and not should_retry_ceph
+        }
+        async with self._opening_stores(config, retried, unreachable) as (offline, _):
             check_none_added(self.offline, offline)
         return offline
 
@@ -299,12 +307,16 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     @asynccontextmanager
     async def _opening_stores(
-        self, config: ArrayConfig, volumes: Sequence[VolumeConfig]
+        self,
+        config: ArrayConfig,
+        volumes: Sequence[VolumeConfig],
+        unreachable: Mapping[str | None, UserError] | None = None,
     ) -> AsyncIterator[tuple[OfflineSet, dict[VolumeConfig, Backend]]]:
         """Yield the offline part of ``config``, and the stores of those ``volumes`` that can be served.
 
-        Closes the stores that the body leaves in the dictionary. Raises the error of a volume that the array has never
-        served, because that is a mistake in the configuration.
+        Closes the stores that the body leaves in the dictionary. Raises the error of a hand-written volume that the
+        array has never served, because that is a mistake in the file. ``unreachable`` has the errors of the Ceph
+        clusters that are not to be tried, by configuration file.
         """
         check_state_directory(config)
         context, backends = self._context, dict[VolumeConfig, Backend]()
@@ -313,15 +325,21 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         volume_of |= {pair.name: pair.volume for pair in config.pairs if pair.name in stored}
         conflicts = find_conflicts(config, stored)
         contradicted, failures = {volume_of[name] for name in conflicts}, dict[str, UserError]()
+        unreachable = dict(unreachable or {})
         try:
             async with self._allowing_allocation(config, volumes):
                 for volume in (volume for volume in volumes if volume.name not in contradicted):
+                    if volume.rbd is not None and volume.ceph_conf in unreachable:
+                        failures[volume.name] = unreachable[volume.ceph_conf]
+                        continue
                     try:
                         backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
                     except (UserError, VolumeError, OSError) as error:
                         is_known = volume.name in volume_of.values() or context.storage.served_files.find(volume)
-                        if not is_known and type(error) not in DOUBTS:
+                        if not (is_known or volume.is_managed or type(error) in DOUBTS):
                             raise
+                        if isinstance(error, CephUnreachable):
+                            unreachable[volume.ceph_conf] = error
                         failures[volume.name] = UserError.of(error)
             offline = find_offline(config, stored, volume_of, conflicts, failures)
             await self._close_unused({each: backends.pop(each) for each in offline.volumes if each in backends})

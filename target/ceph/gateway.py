@@ -22,6 +22,7 @@ from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import GatewayRecord, Member
 from target.volumes.network_volume import ServerLost
+from target.volumes.path_errors import CephUnreachable
 
 log = logging.getLogger("pairvol.array")
 
@@ -334,9 +335,11 @@ async def _starting(name: ImageName) -> AsyncIterator[None]:
         async with asyncio.timeout(_START_TIMEOUT_SECONDS):
             yield
     except TimeoutError:
-        raise UserError(
+        raise CephUnreachable(
             f"{name}: no response from the OSDs within {_START_TIMEOUT_SECONDS:g} s", fix="check ceph status"
         ) from None
+    except ServerLost as error:
+        raise CephUnreachable(str(error), fix="check ceph status, and the Ceph configuration file") from None
     except VolumeError as error:
         raise UserError(str(error), fix="check the Ceph configuration file, and the image with rbd info") from None
 

@@ -8,6 +8,8 @@ from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.ceph.connection import CephConnection, name_record_object
 from target.ceph.rbd_snapshots import NAME_PREFIX
+from target.volumes.network_volume import ServerLost
+from target.volumes.path_errors import CephUnreachable
 
 OSD_TIMEOUT_SECONDS = 20
 _TIMEOUTS = dict.fromkeys(("rados_osd_op_timeout", "rados_mon_op_timeout"), str(OSD_TIMEOUT_SECONDS))
@@ -66,14 +68,12 @@ class RbdPool(CephConnection):
 
     @contextmanager
     def _connected(self) -> Iterator[None]:
-        causes = self._denial | {
-            errno.ETIMEDOUT: f"no response from the OSDs within {OSD_TIMEOUT_SECONDS} s",
-            errno.EBUSY: "another client has it open",
-        }
         try:
             with self._exit_stack:
                 self._connect(_TIMEOUTS)
-                with self._translate_errors(causes):
+                with self._translate_errors(self._denial | {errno.EBUSY: "another client has it open"}):
                     yield
+        except ServerLost:
+            raise CephUnreachable(f"{self.name}: no response from Ceph", fix="check ceph status") from None
         except VolumeError as error:
-            raise UserError(str(error), fix="check --ceph-conf, --ceph-user and ceph status") from None
+            raise UserError(str(error), fix="check --ceph-conf and --ceph-user") from None

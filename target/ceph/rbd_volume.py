@@ -35,6 +35,7 @@ class RbdVolume(NetworkVolume):
         """Called, if set, when a write finds the cluster full. The write is repeated if it returns True."""
         self._close = close
         self._atomic_write_lock = asyncio.Lock()
+        self._discarded_bytes = 0
         self._lock_generation = 0  # the number of lock acquisitions
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
@@ -148,10 +149,18 @@ class RbdVolume(NetworkVolume):
             self.backing_bytes = max(self.backing_bytes, size_bytes)
         await super().grow(size_bytes)
 
-    async def discard_all(self) -> None:
-        """Deallocate the whole image. Raises VolumeError."""
-        for offset_bytes in range(0, self.size_bytes, _DISCARD_BYTES):
-            await self.unmap(offset_bytes, min(_DISCARD_BYTES, self.size_bytes - offset_bytes))
+    async def discard_for(self, seconds: float) -> bool:
+        """Continue to deallocate the whole image for about ``seconds``, and return True once that is complete.
+
+        Raises VolumeError or TimeoutError.
+        """
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + seconds
+        while self._discarded_bytes < self.size_bytes and clock() < deadline:
+            length_bytes = min(_DISCARD_BYTES, self.size_bytes - self._discarded_bytes)
+            await asyncio.wait_for(self.unmap(self._discarded_bytes, length_bytes), REQUEST_TIMEOUT_SECONDS)
+            self._discarded_bytes += length_bytes
+        return self._discarded_bytes >= self.size_bytes
 
     async def close(self) -> None:
         await self._close()

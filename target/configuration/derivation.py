@@ -31,6 +31,7 @@ from target.network.key_pair import KeyPair
 
 NOBODY = "iqn.2026-11.org.pairvol:nobody"
 """The initiator of a rule without volumes, which stands in for the hosts, because an array without rules is open."""
+_SAME_VERSION = "use the same version of pairvol at both sites"
 WEB_PASSWORD = "http.token"  # noqa: S105 - a file in the directory of secrets
 
 
@@ -51,6 +52,17 @@ def derive_config(written: ArrayConfig, record: SiteRecord, catalog: Catalog) ->
     if not access and (record.setup is not None or record.has_had_hosts):
         access = (AccessConfig(initiator=NOBODY, volumes=()),)
     return replace(config, access=access, api=record.api, witness=config.witness or derive_witness(catalog.witness))
+
+
+def check_catalog(catalog: Catalog) -> None:
+    """Raise UserError if a catalog from the peer has a value that no command accepts. Call this before storing it."""
+    for name, entry in catalog.volumes.items():
+        _check_volume(name, entry.settings)
+    derive_witness(catalog.witness)
+    try:
+        list(derive_access_rules(catalog, ""))
+    except ValueError as error:
+        raise UserError(f"a host has invalid settings: {error}", fix=_SAME_VERSION) from None
 
 
 def _refuse_keys(table: Table, *keys: str, fix: str = "") -> None:
@@ -134,7 +146,7 @@ def _check_volume(name: str, settings: VolumeSettings) -> None:
         or settings.block not in (512, 4096)
         or settings.fence.upper() not in FenceLevel.__members__
     ):
-        raise UserError(f"volume {name} has invalid settings", fix="use the same version of pairvol at both sites")
+        raise UserError(f"volume {name} has invalid settings", fix=_SAME_VERSION)
 
 
 def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:

@@ -253,6 +253,18 @@ class FileVolume:
         """Return the file's size in bytes, which exceeds that of the volume after an external extension. Blocks."""
         return file_size(self._descriptor)
 
+    def is_at_path(self) -> bool:
+        """Return True unless the file has been renamed, replaced or hidden by a mount. Blocks."""
+        try:
+            return os.path.samestat(os.stat(self.path), os.fstat(self._descriptor))
+        except OSError:
+            return False
+
+    def erase_now(self) -> None:
+        """Durably discard the data of a regular file, which must then be closed. Blocks; raises OSError."""
+        os.ftruncate(self._descriptor, 0)
+        os.fsync(self._descriptor)
+
     async def grow(self, size_bytes: int) -> None:
         """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length

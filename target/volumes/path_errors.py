@@ -22,6 +22,10 @@ class StoreMissing(UserError):
     """
 
 
+class CephUnreachable(StoreMissing):
+    """The cluster of an RBD image does not answer. Each attempt takes many seconds."""
+
+
 class _Mount(NamedTuple):
     device: str
     is_read_only: bool

@@ -303,8 +303,11 @@ class Reconciler:
             await self._array.volumes[volume.name].set_wwid(generate_volume_id())
         if is_kept:
             await volume.detach_pair(pending, removal.group)
-        else:
-            await volume.remove(should_erase=removal.should_erase and removal.alone_at in ("", serial))
+            return False
+        should_erase = removal.should_erase and removal.alone_at in ("", serial)
+        if should_erase and not await volume.try_erase():
+            return True
+        await volume.remove(should_erase=should_erase)
         return False
 
     def _must_wait_for_source(self, volume: SiteVolume, removal: Removal) -> bool:

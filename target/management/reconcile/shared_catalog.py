@@ -21,6 +21,7 @@ from storage_model.management.catalog import Catalog
 from storage_model.management.catalog_version import CatalogVersion
 from storage_model.protocol.management import Failure, JsonObject
 from target.array.array import Array
+from target.configuration.derivation import check_catalog
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 from target.state.site_files import SiteFiles
@@ -58,7 +59,8 @@ def _commit(version: CatalogVersion, catalog: Catalog) -> CatalogVersion:
 
 
 def _merge(ours: CatalogVersion, theirs: CatalogVersion) -> CatalogVersion:
-    """Merge two versions, and note the values that this overrides."""
+    """Merge two versions, and note the values that this overrides. Raises UserError if ``theirs`` is invalid."""
+    check_catalog(theirs.catalog)
     merged, overridden = ours.merge(theirs), ours.describe_overridden(theirs)
     for entry, text in overridden.items():
         log.warning("%s: both sites changed it while disconnected; overridden: %s; see pairvol health", entry, text)

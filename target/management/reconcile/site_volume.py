@@ -20,9 +20,10 @@ from storage_model.options.sizes import format_exact_size
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.snapshot import SnapshotState
+from storage_model.volume import VolumeError
 from target.array.array import Array
-from target.array.backends import Backend, BackingStore
-from target.array.reload import Preparation, Reloader
+from target.array.backends import BackingStore
+from target.array.reload import Preparation, Reloader, Undoing
 from target.ceph.rbd_volume import RbdVolume
 from target.configuration.config import ArrayConfig
 from target.configuration.lun_history import first_free
@@ -32,6 +33,7 @@ from target.configuration.volume_files import base_directory
 from target.configuration.volumes import Pending, VolumeConfig
 from target.management.reconcile.stores import (
     choose_unused_store,
+    delete_erased_file,
     delete_file,
     delete_store,
     make_absolute,
@@ -47,6 +49,8 @@ from target.volumes.network_volume import NetworkVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 
 log = logging.getLogger("pairvol.management")
+
+_DISCARD_SECONDS = 3.0  # how long the erasure of an image may keep the reconciler from its other work
 
 
 class SiteVolume:
@@ -172,16 +176,23 @@ class SiteVolume:
     async def create_from_record(self, record: VolumeRecord) -> None:
         """Add a volume. Its LDEV number is chosen here. If that fails, a store that it has created is deleted."""
         store = make_absolute(record.store, self.base)
-        is_new = not await store_exists(store)
+        is_new = False
+
+        async def check_unused(config: ArrayConfig) -> None:
+            nonlocal is_new
+            if self.record is not None or store.file in self.list_locations():
+                raise UserError(f"another command has just added {self.name} or its file", fix="repeat the command")
+            is_new = not await store_exists(store)
+
+        async def delete_if_new() -> None:
+            if is_new and self.name not in self._array.volumes:
+                await delete_store(store)
+
         used = {each.ldev for each in self._reloader.lun_history}
         used |= {each.ldev for each in self._reloader.config.volumes}
         ldev = first_free(used, record.settings.lun + 1, 1)
-        try:
-            await self._write(replace(record, ldev=ldev, store=make_relative(store, self.base)))
-        except UserError:
-            if is_new:
-                await delete_store(store)
-            raise
+        record = replace(record, ldev=ldev, store=make_relative(store, self.base))
+        await self._write(record, check_unused, delete_if_new)
 
     async def drop_registrations(self, dead_hosts: Collection[str]) -> None:
         """Durably clear the reservation state of the unpaired volume, unless other hosts have a part in it."""
@@ -279,30 +290,45 @@ class SiteVolume:
         await self._write(replace(record, settings=settings, origin=None, pending=pending))
         await delete_file(self._bitmap_path)
 
+    async def try_erase(self) -> bool:
+        """Discard the snapshots and the data of the pending volume. Return False if an RBD image needs a further call.
+
+        A volume that is offline keeps its data, because its store may be another's.
+        """
+        await self._erase_snapshots()
+        served = self._array.volumes.get(self.name)
+        store = None if served is None else served.store
+        try:
+            if isinstance(store, FileVolume) and not store.is_device:
+                await access_store(store.path, store.erase_now, CHANGE_TIMEOUT_SECONDS)
+            return not isinstance(store, RbdVolume) or await store.discard_for(_DISCARD_SECONDS)
+        except (VolumeError, OSError) as error:
+            problem = f"volume {self.name} cannot be erased: {str(error) or 'its store does not respond'}"
+            raise UserError(problem, fix="see pairvol health") from None
+
+    async def _erase_snapshots(self) -> None:
+        if (served := self._array.volumes.get(self.name)) is not None:
+            with suppress(StoreUnresponsive):  # the side files stay on a hung disk, like the volume's file
+                await served.check_responds()
+                await self._array.snapshots.erase(self.name, "the volume was removed")
+
     async def remove(self, *, should_erase: bool) -> None:
         """Remove the pending volume, its snapshots and its SMPL pair. With ``should_erase``, also delete its store."""
         array = self._array
         volume = self.require()
         record = self._require_record()
         served = array.volumes.get(self.name)
-        erased = served.backend if should_erase and served else None  # the store of an offline volume may be another's
-
-        async def prepare(new: ArrayConfig) -> None:
-            if self.name in array.volumes:
-                with suppress(StoreUnresponsive):  # the side files stay on a hung disk, like the volume's file
-                    await array.volumes[self.name].check_responds()
-                    await array.snapshots.erase(self.name, "the volume was removed")
-            if erased is not None:  # first, because no record of the store remains once the volume is gone
-                await _erase_data(erased)
-
-        await self._write(None, prepare)
+        erased = served.backend if should_erase and served else None
+        while should_erase and not await self.try_erase():  # first, because no record of the store will remain
+            log.info("volume %s: erasing its image", self.name)
+        await self._write(None, lambda config: self._erase_snapshots())
         await array.snapshots.forget(self.name)
         if record.origin is not None:
             await delete_file(self._bitmap_path)
         if served is not None and record.store.rbd is not None:
             await _release_image(record.store, served.backend.volume_id, should_remove=should_erase)
         if erased is not None and erased.regular_file is not None:
-            await delete_file(erased.regular_file)
+            await delete_erased_file(erased.regular_file)
         if erased is not None and (erased.regular_file or record.store.rbd):
             await array.storage.served_files.forget(volume)
 
@@ -316,7 +342,9 @@ class SiteVolume:
             raise UserError(f"another command has just removed volume {self.name}", fix="repeat the command")
         return record
 
-    async def _write(self, record: VolumeRecord | None, prepare: Preparation | None = None) -> None:
+    async def _write(
+        self, record: VolumeRecord | None, prepare: Preparation | None = None, undo: Undoing | None = None
+    ) -> None:
         """Replace the record with one that was derived from it without an ``await``. None removes the volume."""
         before = self.record
 
@@ -328,7 +356,7 @@ class SiteVolume:
             if prepare is not None:
                 await prepare(config)
 
-        await self._reloader.change_record(lambda site: site.with_volume(self.name, record), check)
+        await self._reloader.change_record(lambda site: site.with_volume(self.name, record), check, undo)
 
 
 def find_store(volume: VolumeConfig, base: Path) -> Store | None:
@@ -373,21 +401,6 @@ async def _measure(store: BackingStore) -> tuple[int, bool]:
     if isinstance(store, NetworkVolume):
         return store.backing_bytes, isinstance(store, RbdVolume)
     return store.size_bytes, True
-
-
-async def _erase_data(backend: Backend) -> None:
-    """Durably discard the data of a regular file or an RBD image."""
-    if (path := backend.regular_file) is not None:
-        await access_store(path, partial(_erase_file, path), CHANGE_TIMEOUT_SECONDS)
-    elif isinstance(backend.store, RbdVolume):
-        log.info("%s: erasing its data, which can take minutes", backend.store.name)
-        await backend.store.discard_all()
-
-
-def _erase_file(path: Path) -> None:
-    with path.open("r+b", buffering=0) as file:
-        file.truncate(0)
-        os.fsync(file.fileno())
 
 
 async def _release_image(store: Store, volume_id: str, *, should_remove: bool) -> None:

@@ -103,6 +103,13 @@ async def delete_store(store: Store) -> None:
             await asyncio.to_thread(open_pool(store).release_image, None, should_remove=True)
 
 
+async def delete_erased_file(path: Path) -> None:
+    """Like :func:`delete_file`, unless a file with data has taken the place of the erased one."""
+    with suppress(OSError):
+        if not await access_store(path, partial(os.path.getsize, path)):
+            await delete_file(path)
+
+
 async def delete_file(path: Path) -> None:
     """Delete a file with the small files that belong to it, if that is possible."""
 

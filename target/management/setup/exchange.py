@@ -21,6 +21,7 @@ from storage_model.options.address import Address
 from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.protocol.management import JsonObject
+from target.configuration.derivation import check_catalog
 from target.configuration.site_record import Peer, Setup, SiteRecord, Store, VolumeRecord
 from target.configuration.volumes import check_name
 from target.management.reconcile.stores import choose_unused_store, make_relative
@@ -183,6 +184,7 @@ class JoinReply(Message, frozen=True):
 
     async def choose_stores(self, record: SiteRecord, state_dir: Path, files: Mapping[str, str]) -> dict[str, Store]:
         """Return a store for each volume: that in ``files``, or else an unused one. Raises UserError."""
+        check_catalog(self.catalog.catalog)
         stores = {name: Store(path) for name, path in files.items()}
         for name in sorted(self.volumes.keys() - files.keys() - record.volumes.keys()):
             check_name(name, "volume name")

@@ -403,3 +403,19 @@ async def test_host_from_before_a_restore_is_stale_at_a_site_that_has_forgotten_
         assert sense_of(await execute(session, write_cdb(0, 1), b"y" * 512)) == (5, 0x2500)
         await execute(session, bytes((0x12, 1, 0x83, 4, 0, 0)), length=1024)
         assert (await execute(session, write_cdb(0, 1), b"z" * 512)).status == 0
+
+
+async def test_join_that_the_array_completes_keeps_the_file_of_the_new_replica(tmp_path: Path) -> None:
+    """The join and the reconciler both add the volume, and the loser must not delete the store of the winner."""
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await sites.berlin.manage("volume add", name="db", size="4MiB", mode="active/passive")
+        await sites.paris.process.kill()
+        token = await issue_token(sites.berlin, "paris")
+        await sites.berlin.stop()
+        new = sites.new_machine("paris")
+        assert (await new.join(token))["status"] == "pending"
+        await sites.berlin.start()
+        await new.start()
+        await wait_until(lambda: "joined berlin" in new.log, within=TIMEOUT_SECONDS)
+        await until_state(new, DB, PairState.PAIR)
+        assert [path.name for path in new.state.glob("db*.img")] == ["db.img"]

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -9,9 +10,12 @@ from typing import Any
 import pytest
 
 from storage_model.errors import UserError
+from storage_model.management.catalog import VolumeSettings
 from storage_model.protocol.management import JsonObject
+from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import MAX_NAME_LENGTH
 from target.harness.waiting import wait_until
+from target.state.site_files import SiteFiles
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 
@@ -97,3 +101,32 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays:
     with pytest.raises(UserError, match="is not a name"):
         await add(a, name + "x", "1M")
     assert list(await list_usage(a)) == list(await list_usage(b)) == [name]
+
+
+async def test_erase_leaves_a_file_alone_that_has_replaced_that_of_the_volume(arrays: PairOfArrays) -> None:
+    await add(arrays.a, "old", "1M")
+    (path := arrays.a.state / "old.img").unlink()
+    path.write_bytes(DATA)
+    with pytest.raises(UserError, match="is no longer the file of volume old"):
+        await manage(arrays.a.state, "volume remove", name="old", erase=True, force=True)
+    assert path.read_bytes() == DATA
+
+
+async def test_array_starts_if_its_only_volume_is_lost_and_can_remove_it(arrays: PairOfArrays, tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    await add(arrays.a, "only", "1M", file=str(disk / "only.img"))
+    await arrays.a.stop()
+    shutil.rmtree(disk)
+    await arrays.a.start()
+    assert (await manage(arrays.a.state, "volume remove", name="only", force=True))["is_changed"]
+
+
+async def test_array_starts_after_a_stop_during_the_addition_of_an_unusable_store(arrays: PairOfArrays) -> None:
+    await add(arrays.a, "good", "1M")
+    await arrays.a.stop()
+    files = SiteFiles(arrays.a.state)
+    never_served = VolumeRecord(VolumeSettings(1, MIB), Store(file="/nonexistent/new.img"), ldev=9)
+    files.save_record(files.load_record().with_volume("new", never_served))
+    await arrays.a.start()
+    assert (await arrays.a.write(0, 0, DATA)).status == 0
+    assert "volume new (LUN 1) is offline" in arrays.a.log

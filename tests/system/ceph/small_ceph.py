@@ -111,6 +111,14 @@ class SmallCeph:
     def signal_osd(self, number: int, signal_number: signal.Signals) -> None:
         self._daemons[f"osd.{number}"].send_signal(signal_number)
 
+    @contextmanager
+    def frozen_monitor(self) -> Iterator[None]:
+        self._daemons["mon.a"].send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._daemons["mon.a"].send_signal(signal.SIGCONT)
+
     def repair(self) -> None:
         """Resume or restart all OSDs, and wait until they are up."""
         for number in OSDS:

@@ -228,3 +228,25 @@ async def test_unusable_pool_and_full_provisioning_are_refused(pools: PoolSites)
     assert "rbd namespace create rbd/other" in await pools.refuse(f"site set --store rbd:rbd/other {conf}")
     assert "reserves no space" in await pools.refuse("volume add db 16M --full")
     assert pools.list_images("berlin") == {}
+
+
+async def test_other_image_with_the_name_of_a_local_volume_is_not_served(pools: PoolSites) -> None:
+    await pools.add_volume("--local")
+    await pools.sites.berlin.stop()
+    image = f"{pools.places['berlin']}/db"
+    pools.ceph.run("rbd", "rm", image)
+    pools.ceph.run("rbd", "create", "--size=8M", image)
+    await pools.sites.berlin.start()
+    assert "is not the disk that volume db had" in pools.sites.berlin.log
+    assert pools.list_images("berlin") == {"db": 8 * MIB}
+
+
+async def test_volume_comes_online_if_ceph_starts_after_the_array(pools: PoolSites) -> None:
+    await pools.add_volume("--local")
+    assert await pools.write("berlin", 5)
+    await pools.sites.berlin.stop()
+    with pools.ceph.frozen_monitor():
+        await pools.sites.berlin.start()
+        assert "volume db (LUN 0) is offline" in pools.sites.berlin.log
+        await pools.run("host add iqn.2026-11.org.example:other --no-chap --timeout-seconds 8")
+    await pools.verify("berlin")

@@ -393,6 +393,7 @@ async def _add_local(
         for site in (here, *others):
             _check_wwid_unused(site, request)
         if here.facts.volume is not None:
+            _check_not_half_removed(here, here.facts.volume, volume.name)  # it may be half erased
             is_hidden = here.facts.volume.pending is not None
             await context.present(Plan((f"show volume {volume.name} to hosts",) if is_hidden else ()))
         else:
@@ -537,6 +538,12 @@ def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> Ins
     return marked[0] if all(site.facts.epoch >= marked[0].facts.epoch for site, _ in replicas) else None
 
 
+def _check_not_half_removed(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
+    if volume.pending is Pending.REMOVE:
+        problem = f"the removal of volume {name} at {site.facts.name} was interrupted"
+        raise UserError(problem, fix=f"first run pairvol volume remove {name} there")
+
+
 def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings: VolumeSettings) -> Plan:
     """Plan to make an existing volume a replica. Raises UserError."""
     where, source = f"volume {name} at {site.facts.name}", site.facts.source
@@ -552,8 +559,7 @@ def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings
         raise UserError(problem, fix=f"if its data is not needed, first run pairvol volume remove {name} there")
     if volume.pending in RESTORING:
         raise UserError(f"{where} is being restored", fix="see pairvol job list")
-    if volume.pending is Pending.REMOVE:
-        raise UserError(f"the removal of {where} was interrupted", fix=f"first run pairvol volume remove {name} there")
+    _check_not_half_removed(site, volume, name)
     if volume.reserved_by and volume.has_pair:
         raise UserError(
             f"{where} is reserved or registered by {', '.join(volume.reserved_by)}", fix="stop the cluster that uses it"

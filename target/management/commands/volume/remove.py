@@ -4,6 +4,7 @@
 level or read mode, it keeps the pair too.
 """
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -53,7 +54,9 @@ from target.management.execution.space import measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.site_volume import SiteVolume
 from target.replication.resync.data_scan import has_data
-from target.volumes.store_access import StoreUnresponsive
+from target.volumes.file_volume import FileVolume
+from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS
+from target.volumes.store_access import StoreUnresponsive, access_store
 
 
 class _RemovalRequest(Request, frozen=True):
@@ -203,10 +206,16 @@ async def _check_erasable(context: Context, volume: SiteVolume) -> None:
     elif served.backend.regular_file is None:
         problem = f"--erase deletes only regular files and RBD images, and volume {volume.name} has neither"
         raise UserError(problem, fix="omit the option")
+    elif isinstance(store := served.store, FileVolume) and not await access_store(store.path, store.is_at_path):
+        raise UserError(f"{store.path} is no longer the file of volume {volume.name}", fix="omit --erase")
 
 
 async def _check_has_only_own_snapshots(store: RbdVolume) -> None:
-    if foreign := [name for name in await store.image.list_snapshots() if not name.startswith(NAME_PREFIX)]:
+    try:
+        names = await asyncio.wait_for(store.image.list_snapshots(), REQUEST_TIMEOUT_SECONDS)
+    except TimeoutError:
+        raise UserError(f"{store.name}: no response from Ceph", fix="check ceph status") from None
+    if foreign := [name for name in names if not name.startswith(NAME_PREFIX)]:
         fix = f"run rbd snap rm {store.image.name.spec}@{foreign[0]}, or omit --erase"
         raise UserError(f"{store.name} has snapshots that pairvol has not made", fix=fix)
 

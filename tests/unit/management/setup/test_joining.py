@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import VolumeSettings
+from storage_model.management.catalog import Catalog, Creation, Host, VolumeEntry, VolumeSettings
 from storage_model.management.catalog_version import CatalogVersion, Change
+from storage_model.management.witness import WitnessSettings
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from target.configuration.site_record import DefaultStore, Setup, SiteRecord, Store, VolumeRecord
@@ -51,3 +52,17 @@ async def test_replicas_get_unused_files_in_the_default_store_unless_the_operato
         "log": "/dev/vg0/log",
         "old": f"{tmp_path}/old.2.img",
     }
+
+
+@pytest.mark.parametrize(
+    "catalog",
+    [
+        Catalog(volumes={"/srv/db": VolumeEntry(REPLICA.settings, Creation("30096"))}),
+        Catalog(hosts={"iqn.2026-11.org.example:a": Host(addresses=("nowhere",))}),
+        Catalog(witness=WitnessSettings(("nowhere",))),
+    ],
+)
+async def test_catalog_with_a_value_that_no_command_accepts_is_refused(catalog: Catalog, tmp_path: Path) -> None:
+    reply = JoinReply("", CatalogVersion().commit(catalog, "a"), {})
+    with pytest.raises(UserError):
+        await reply.choose_stores(RECORD, tmp_path, {})
