@@ -19,7 +19,7 @@ from target.volumes.block_device import find_stable_path
 
 _GRANT_EPILOG = """\
 Commands that name a path grant it themselves if they run with sudo. An error of the array shows this command if a grant
-is missing. A missing file is created. The array can replace every file in a granted directory.
+is missing. A missing file is created. The array can create any file in a granted directory.
 
 example:
   sudo pairvol path grant /dev/vg0/db"""
@@ -62,6 +62,11 @@ def _add_grant_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--read-only", action="store_true", help="for a secret, an image or a write-protected volume")
 
 
+def _add_revoke_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_path(parser)
+    parser.add_argument("--force", action="store_true", help="forget the grant even if its file system is absent")
+
+
 def _print_change(args: argparse.Namespace, path: str, outcome: str, *, is_changed: bool) -> None:
     print(json.dumps({"path": path, IS_CHANGED: is_changed}, indent=2) if args.json else f"{path} {outcome}")
 
@@ -80,8 +85,8 @@ async def _grant(grants: Grants, args: argparse.Namespace) -> None:
 
 async def _revoke(grants: Grants, args: argparse.Namespace) -> None:
     found = [each for each in grants.grants if each.path in (args.path, find_stable_path(args.path))]
-    await grants.revoke(found)
-    if grants.problems:
+    await grants.revoke(found, should_force=args.force)
+    if grants.problems and not args.force:
         raise grants.problems[0]
     outcome = "is revoked; an open volume keeps it until the array restarts" if found else "was not granted"
     _print_change(args, args.path, outcome, is_changed=bool(found))
@@ -114,7 +119,7 @@ COMMANDS = [
         _add_grant_arguments,
         epilog=_GRANT_EPILOG,
     ),
-    LocalCommand("path revoke", "take a path away from the array's service", _as_root(_revoke), _add_path),
+    LocalCommand("path revoke", "take a path away from the array's service", _as_root(_revoke), _add_revoke_arguments),
     LocalCommand(
         "path apply",
         "renew the grants of devices, and revoke those of removed volumes; the units run this",

@@ -2,7 +2,8 @@
 
 1. Before ``sudo pairvol`` sends a command that names a path, it grants that path (:func:`granted_for_command`).
    ``target.cli.paths.permissions`` makes the changes, and ``paths.json`` records them.
-2. If the command is refused, or is a dry run, the grant is revoked. Otherwise the site record holds it.
+2. If the command is refused, or is a dry run, the grant is revoked. Otherwise the site record holds it, also if the
+   outcome is unknown.
 3. ``pairvol path apply`` revokes the grants that the record has used and no longer uses, and repeats the others,
    because a device node loses its ACL when it is recreated. It runs before the array starts, when the record changes,
    and from a udev rule for each granted device.
@@ -27,7 +28,7 @@ from storage_model.formats import Stored
 from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.client import CannotConnect
 from target.cli.paths.needs import Need, RecordedStores, list_config_needs
-from target.cli.paths.permissions import Account, Change, ChangePlanner, Use, set_acl_entry, undo_change
+from target.cli.paths.permissions import VOLUME_USES, Account, Change, ChangePlanner, Use, make_change, undo_change
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.path_errors import explain_open_error
 from target.volumes.store_access import StoreUnresponsive, access_store
@@ -46,6 +47,7 @@ class Holder(StrEnum):
     COMMAND = "a running command"
     SITE = "the site"
     CONFIG = "array.toml"
+    NOBODY = "nobody (to be revoked)"
 
 
 class Grant(Stored, frozen=True):
@@ -58,14 +60,21 @@ class Grant(Stored, frozen=True):
     process: int = 0
     was_used: bool = False
     """True once the site record has named the path. Until then, a pending join or move may need it."""
+    is_temporary: bool = False
+    """True if the grant ends with its command, whatever the outcome."""
+    ceph_client: str = ""
 
     @property
-    def key(self) -> tuple[str, Use, Holder, int]:
-        return self.path, self.use, self.holder, self.process
+    def need(self) -> Need:
+        return Need(self.path, self.use, ceph_client=self.ceph_client)
+
+    @property
+    def key(self) -> tuple[str, Use, str, Holder, int]:
+        return self.path, self.use, self.ceph_client, self.holder, self.process
 
     @property
     def is_device(self) -> bool:
-        return self.use in (Use.VOLUME, Use.PROTECTED_VOLUME) and self.path.startswith("/dev/")
+        return self.use in VOLUME_USES and self.path.startswith("/dev/")
 
 
 class _GrantFile(Stored, frozen=True):
@@ -102,23 +111,32 @@ class Grants:
             fix = "delete it, and repeat pairvol path grant for each device"
             raise UserError(f"{installation.grant_file} is damaged", fix=fix) from None
 
-    async def add(self, need: Need, holder: Holder, process: int = 0) -> None:
-        """Grant a path. If it has been granted to ``holder`` before, restore the changes that have been lost."""
-        new = Grant(need.path, need.use, holder, {}, process)
+    async def add(self, need: Need, holder: Holder, process: int = 0, *, is_renewal: bool = False) -> None:
+        """Grant a path. If it has been granted to ``holder`` before, restore the changes that have been lost.
+
+        ``is_renewal`` is True unless the operator has just named the path.
+        """
+        new = Grant(
+            need.path, need.use, holder, {}, process, is_temporary=need.is_temporary, ceph_client=need.ceph_client
+        )
         old = next((each for each in self.grants if each.key == new.key), None)
         if old is None and len(self.grants) >= MAX_GRANTS:
             raise UserError(f"{MAX_GRANTS} paths are granted already", fix="revoke some with pairvol path revoke")
         planner = ChangePlanner(self._account, _combine(self.grants))
+        if is_renewal and old is not None:
+            plan = partial(planner.plan_renewal, need.path, need.use, old.changes)
+        else:
+            plan = partial(planner.plan, need.path, need.use, may_create=need.may_create)
         try:
-            await _access(need.path, partial(planner.plan, need.path, need.use, may_create=need.may_create))
-            new = replace(old or new, changes=planner.changes)
+            await _access(need.path, plan)
+            new = replace(old or new, changes=planner.kept | planner.changes)
             before = _combine(self.grants)
             self._save([*(each for each in self.grants if each is not old), new])  # first, so that no change is lost
             await self._reduce(before)
             combined = _combine(self.grants)
-            for path, change in new.changes.items():
+            for path, change in planner.changes.items():
                 if change.permissions:
-                    await _access(path, partial(set_acl_entry, self._account, path, combined[path].permissions))
+                    await _access(path, partial(make_change, self._account, path, combined[path]))
         except (OSError, UserError) as error:
             if old is None:
                 before = _combine([*self.grants, replace(new, changes=dict(planner.changes))])
@@ -126,64 +144,81 @@ class Grants:
                 await self._reduce(before)
             raise (error if isinstance(error, UserError) else _explain(need, error)) from None
 
-    async def revoke(self, grants: Collection[Grant]) -> None:
-        """End grants. One whose disk does not respond stays in the list, so that it is revoked later."""
+    async def revoke(self, grants: Collection[Grant], *, should_force: bool = False) -> None:
+        """End grants. One whose disk is absent stays in the list to be revoked later, unless ``should_force``."""
+        unfinished = []
         for grant in grants:
-            before = _combine(self.grants)
             remaining = [each for each in self.grants if each.key != grant.key]
-            if await self._reduce(before, _combine(remaining)):
+            if await self._reduce(_combine(self.grants), _combine(remaining)) or should_force:
                 self._save(remaining)
+            else:
+                unfinished.append(grant)
+        self._pass_to(Holder.NOBODY, unfinished)
 
     async def _reduce(self, before: dict[str, Change], after: dict[str, Change] | None = None) -> bool:
-        """Undo the changes that are no longer needed. Return False if a disk has not responded."""
+        """Undo the changes that are no longer needed. Return False if a disk is absent or has not responded."""
         after = _combine(self.grants) if after is None else after
+        is_complete = True
         for path, change in reversed(before.items()):
-            try:
-                if path not in after:
-                    await _access(path, partial(undo_change, self._account, path, change))
-                elif change.permissions & ~after[path].permissions:
-                    await _access(path, partial(set_acl_entry, self._account, path, after[path].permissions))
-            except FileNotFoundError:
+            remaining = after.get(path)
+            if remaining is not None and not change.permissions & ~remaining.permissions:
                 continue
+            try:
+                await _access(path, partial(undo_change, self._account, path, change, remaining))
+            except FileNotFoundError:
+                fix = "mount it and run pairvol path apply, or, if it is gone, run pairvol path revoke with --force"
+                self.problems.append(UserError(f"cannot revoke {path} yet: its directory is absent", fix=fix))
+                is_complete = False
             except StoreUnresponsive as error:
                 self.problems.append(error)
                 return False
             except (OSError, UserError) as error:
                 fix = f"remove the access of user {self._account.name} with setfacl or chown"
                 self.problems.append(UserError(f"cannot revoke {path}: {error}", fix=fix))
-        return True
+        return is_complete
 
-    def pass_to_site(self, grants: Collection[Grant]) -> None:
-        """Make the grants of a command outlast it."""
-        passed = [replace(each, holder=Holder.SITE, process=0) for each in grants]
-        replaced = {each.key for each in (*grants, *passed)}
-        self._save([*(each for each in self.grants if each.key not in replaced), *passed])
+    def _pass_to(self, holder: Holder, grants: Collection[Grant]) -> None:
+        """Give ``grants`` to ``holder``, and merge each with the one that it has for the same need."""
+        old_keys = {each.key for each in grants}
+        result = {each.key: each for each in self.grants if each.key not in old_keys}
+        for grant in grants:
+            passed = replace(grant, holder=holder, process=0, is_temporary=False)
+            result[passed.key] = replace(passed, changes=_combine([result.get(passed.key, passed), passed]))
+        self._save(result.values())
 
     async def follow_record(self) -> None:
         """Revoke the grants that the site record has used, and no longer uses."""
         if not self.grants or (stores := RecordedStores.read(self._installation.state_dir)) is None:
             return
-        used = {each.key for each in self.grants if stores.includes(each.path, each.use)}
+        used = {each.key for each in self.grants if stores.includes(each.need)}
         self._save(replace(each, was_used=True) if each.key in used else each for each in self.grants)
         ended = [each for each in self.grants if each.was_used and each.key not in used]
         parents = {os.path.dirname(each.path) for each in self.grants if each.holder is Holder.CONFIG}
         await self.revoke([each for each in ended if each.holder is Holder.SITE and each.path not in parents])
 
-    async def end_commands(self, grants: Collection[Grant]) -> None:
-        """End the grants of commands that have failed. The site keeps the store of a volume that it has recorded."""
-        stores = RecordedStores.read(self._installation.state_dir) if grants else None
-        files = [each for each in grants if each.use is not Use.DIRECTORY]
-        used = [each for each in files if stores is not None and stores.includes(each.path, each.use)]
-        self.pass_to_site(used)
-        await self.revoke([each for each in grants if each not in used])
+    async def end_command(self, process: int, *, is_refused: bool) -> None:
+        """Pass the grants of a command to the site, and revoke the temporary ones.
+
+        After a refusal, the site keeps only the stores that it has recorded.
+        """
+        own = [each for each in self.grants if each.process == process]
+        lasting = [each for each in own if not each.is_temporary]
+        if is_refused and lasting:
+            stores = RecordedStores.read(self._installation.state_dir)
+            files = [each for each in lasting if each.use is not Use.DIRECTORY]
+            lasting = [each for each in files if stores is not None and stores.includes(each.need)]
+        self._pass_to(Holder.SITE, lasting)
+        await self.revoke([each for each in own if each not in lasting])
 
     async def apply(self, *, is_start: bool) -> None:
         """Revoke the grants that have ended, and repeat those of devices or, before the array starts, all."""
-        await self.end_commands([each for each in self.grants if each.process and not _is_running(each.process)])
+        await self.revoke([each for each in self.grants if each.holder is Holder.NOBODY])
+        for process in {each.process for each in self.grants if each.process and not _is_running(each.process)}:
+            await self.end_command(process, is_refused=False)  # it may continue in the array
         await self.follow_record()
         for grant in self.grants:
-            if grant.is_device or (is_start and grant.holder is Holder.SITE):
-                await self._try_to_add(Need(grant.path, grant.use), grant.holder, grant.process)
+            if (grant.is_device and grant.holder is not Holder.NOBODY) or (is_start and grant.holder is Holder.SITE):
+                await self._try_to_add(grant.need, grant.holder, grant.process)
         if is_start:
             await self.follow_config(should_revoke=True)
 
@@ -194,17 +229,21 @@ class Grants:
             needs = list_config_needs(self._account, path)
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
-        granted = {(each.path, each.use): each for each in self.grants if each.holder is Holder.CONFIG}
+        if needs is None:  # the array must read the file to report the syntax error
+            await self._try_to_add(Need(path, Use.INPUT), Holder.CONFIG)
+            return
         for need in needs:
-            is_new = (need.path, need.use) not in granted  # otherwise a missing file is on a late mount
-            await self._try_to_add(replace(need, may_create=need.may_create and is_new), Holder.CONFIG)
+            await self._try_to_add(need, Holder.CONFIG)
         if should_revoke:
-            needed = {(each.path, each.use) for each in needs}
-            await self.revoke([grant for key, grant in granted.items() if key not in needed])
+            needed = {replace(each, may_create=False) for each in needs}
+            await self.revoke(
+                [each for each in self.grants if each.holder is Holder.CONFIG and each.need not in needed]
+            )
 
     async def _try_to_add(self, need: Need, holder: Holder, process: int = 0) -> None:
+        """Grant a path, or renew its grant. A renewal creates nothing, because the file may be on a late mount."""
         try:
-            await self.add(need, holder, process)
+            await self.add(need, holder, process, is_renewal=True)
         except UserError as error:
             self.problems.append(error)
 
@@ -249,7 +288,7 @@ async def granted_for_command(
     try:
         async with open_grants(installation) as grants:
             for need in needs:
-                await grants.add(need, Holder.COMMAND, process)
+                await grants.add(replace(need, is_temporary=need.is_temporary or is_dry_run), Holder.COMMAND, process)
         is_refused = False
         yield
     except UserError as error:
@@ -257,13 +296,7 @@ async def granted_for_command(
         raise
     finally:
         async with open_grants(installation) as grants:
-            own = [each for each in grants.grants if each.process == process]
-            if is_dry_run:
-                await grants.revoke(own)
-            elif not is_refused:
-                lasting = {(each.path, each.use) for each in needs if not each.is_temporary}
-                grants.pass_to_site([each for each in own if (each.path, each.use) in lasting])
-            await grants.end_commands([each for each in grants.grants if each.process == process])
+            await grants.end_command(process, is_refused=is_refused)
             await grants.follow_record()
         for problem in grants.problems:
             on_problem(problem)
@@ -326,7 +359,7 @@ async def _access(path: str, work: Callable[[], None]) -> None:
 
 
 def _explain(need: Need, error: OSError) -> UserError:
-    if need.use in (Use.VOLUME, Use.PROTECTED_VOLUME):
+    if need.use in VOLUME_USES:
         is_read_only = need.use is Use.PROTECTED_VOLUME
         return explain_open_error(
             Path(need.path), error.errno, should_create=need.may_create, is_read_only=is_read_only

@@ -15,6 +15,7 @@ from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
 from target.cli.paths.permissions import Account, Use, read_trusted_text
 
 DEFAULT_CEPH_CONF = "/etc/ceph/ceph.conf"
+_DEFAULT_CEPH_USER = "admin"
 _DEFAULT_KEYRINGS = "/etc/ceph/$cluster.$name.keyring,/etc/ceph/$cluster.keyring,/etc/ceph/keyring"
 _MAX_RECORD_BYTES = 16 << 20
 
@@ -27,12 +28,18 @@ class Need:
     use: Use
     may_create: bool = False
     is_temporary: bool = False
+    ceph_client: str = ""
+    """The user and the configuration file whose credentials these are."""
+
+
+def _name_ceph_client(conf: str | None, user: str | None) -> str:
+    return f"{user or _DEFAULT_CEPH_USER} {os.path.normpath(conf or DEFAULT_CEPH_CONF)}"
 
 
 def list_ceph_needs(account: Account, conf: str | None, user: str | None) -> list[Need]:
     """Return Ceph's configuration file and the keyring of ``user``, if they exist. Blocks; raises UserError."""
     conf = conf or DEFAULT_CEPH_CONF
-    user = user or "admin"
+    user = user or _DEFAULT_CEPH_USER
     try:
         settings = _parse_ceph_settings(read_trusted_text(account, conf), user)
     except OSError:  # the array reports that
@@ -41,7 +48,7 @@ def list_ceph_needs(account: Account, conf: str | None, user: str | None) -> lis
     for name, value in {"cluster": "ceph", "name": f"client.{user}", "type": "client", "id": user}.items():
         text = text.replace(f"${name}", value).replace(f"${{{name}}}", value)
     keyrings = [each for each in re.split(r"[,;\s]+", text) if os.path.isabs(each) and os.path.isfile(each)]
-    return [Need(path, Use.CEPH) for path in (conf, *keyrings[:1])]
+    return [Need(path, Use.CEPH, ceph_client=_name_ceph_client(conf, user)) for path in (conf, *keyrings[:1])]
 
 
 def _parse_ceph_settings(text: str, user: str) -> dict[str, str]:
@@ -56,10 +63,10 @@ def _parse_ceph_settings(text: str, user: str) -> dict[str, str]:
     return sections.get("global", {}) | sections.get("client", {}) | sections.get(f"client.{user}", {})
 
 
-def list_config_needs(account: Account, path: str) -> list[Need]:
+def list_config_needs(account: Account, path: str) -> list[Need] | None:
     """Return the hand-written file ``path``, if it exists, and the paths in it. Blocks; raises UserError or OSError.
 
-    The file is not validated, because that needs the state directory, which root does not trust.
+    Return None if it is not TOML. It is not validated, because that needs the state directory, which root distrusts.
     """
     if not os.path.lexists(path):
         return []
@@ -67,7 +74,7 @@ def list_config_needs(account: Account, path: str) -> list[Need]:
     try:
         document = tomllib.loads(read_trusted_text(account, path))
     except tomllib.TOMLDecodeError:  # the array reports that
-        return needs
+        return None
     for table in _list_tables(document):
         texts = {key: value for key, value in table.items() if isinstance(value, str)}
         beside = {key: os.path.abspath(Path(path).parent / value) for key, value in texts.items()}
@@ -92,7 +99,7 @@ class RecordedStores:
 
     files: frozenset[str]
     directories: frozenset[str]
-    has_ceph: bool
+    ceph_clients: frozenset[str]
 
     @classmethod
     def read(cls, state_dir: Path) -> "RecordedStores | None":
@@ -107,11 +114,15 @@ class RecordedStores:
                 stores = [each.store for each in record.volumes.values()]
                 files = frozenset(str(state_dir / each.file) for each in stores if each.file)
                 directories = {str(state_dir / record.default_store.directory), *map(os.path.dirname, files)}
-                has_ceph = bool(record.default_store.pool) or any(each.rbd for each in stores)
-                return cls(files, frozenset(directories), has_ceph)
+                clients = {_name_ceph_client(each.ceph_conf, each.ceph_user) for each in stores if each.rbd}
+                if record.default_store.pool:
+                    clients.add(_name_ceph_client(record.default_store.ceph_conf, record.default_store.ceph_user))
+                return cls(files, frozenset(directories), frozenset(clients))
         return None
 
-    def includes(self, path: str, use: Use) -> bool:
-        if use is Use.CEPH:
-            return self.has_ceph
-        return use is not Use.INPUT and path in (self.directories if use is Use.DIRECTORY else self.files)
+    def includes(self, need: Need) -> bool:
+        if need.use is Use.CEPH:
+            return need.ceph_client in self.ceph_clients
+        return need.use is not Use.INPUT and need.path in (
+            self.directories if need.use is Use.DIRECTORY else self.files
+        )

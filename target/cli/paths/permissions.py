@@ -4,6 +4,10 @@ An existing file, device or directory keeps its owner, and gets an ACL entry. So
 user could not search. The user cannot write to the directory of a volume file, where it could replace other files. Root
 therefore creates the file as a placeholder, and the directory for its side files, and gives both to the user.
 
+The user must not decide to which file a name leads. A granted directory is therefore sticky, so that the user cannot
+rename the files of others. In a directory that the user can change, root grants only a path that the operator has just
+named: it neither repeats a grant there, nor looks for the companions of a volume file.
+
 The functions block, and raise OSError or UserError.
 """
 
@@ -11,11 +15,11 @@ import errno
 import os
 import pwd
 import stat
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored
@@ -37,17 +41,29 @@ class Use(StrEnum):
     CEPH = "Ceph credentials"
 
 
+VOLUME_USES = Use.VOLUME, Use.PROTECTED_VOLUME
+
+
 class Change(Stored, frozen=True):
     """The change to one file: an ACL entry with ``permissions``, or its creation for the user."""
 
     permissions: int = 0
+    previous_permissions: int = 0
+    """Those of the entry that the administrator had set."""
     is_created: bool = False
+    is_made_sticky: bool = False
     has_data: bool = False
     """True for a volume file that was not empty. If it is empty at the end, the array has erased it."""
+    mount_point: str = ""
 
     def __or__(self, other: "Change") -> "Change":
         return Change(
-            self.permissions | other.permissions, self.is_created or other.is_created, self.has_data or other.has_data
+            permissions=self.permissions | other.permissions,
+            previous_permissions=self.previous_permissions | other.previous_permissions,
+            is_created=self.is_created or other.is_created,
+            is_made_sticky=self.is_made_sticky or other.is_made_sticky,
+            has_data=self.has_data or other.has_data,
+            mount_point=max(self.mount_point, other.mount_point, key=len),
         )
 
 
@@ -67,32 +83,74 @@ class Account:
             return None
         return cls(name, entry.pw_uid, entry.pw_gid)
 
+    def get_mode_permissions(self, node: Node) -> int:
+        status = node.status
+        shift = 6 if status.st_uid == self.uid else 3 if status.st_gid == self.gid else 0
+        return status.st_mode >> shift & 0o7
+
+    def get_acl_permissions(self, node: Node) -> int:
+        return get_user_permissions(_read_acl(node), node.status.st_mode, self.uid)
+
+    def can_write(self, node: Node) -> bool:
+        return bool((self.get_mode_permissions(node) | self.get_acl_permissions(node)) & WRITE)
+
+    def can_change(self, directory: Node) -> bool:
+        """Return True if the user can add a name to ``directory``. Its owner can do that after a chmod."""
+        return directory.status.st_uid == self.uid or self.can_write(directory)
+
+    def can_rename_along(self, path: Resolution) -> bool:
+        """Return True if the user can rename a file of another user in one of the directories of ``path``."""
+        return any(
+            each.status.st_uid == self.uid or (self.can_write(each) and not each.is_sticky) for each in path.directories
+        )
+
+    def can_redirect(self, path: Resolution) -> bool:
+        """Return True if the user has any influence on the file to which ``path`` leads."""
+        return self.can_change(path.parent) or self.can_rename_along(path)
+
 
 class ChangePlanner:
-    """Collects the ``changes`` for one grant, by real path. ``known`` has those of the existing grants."""
+    """Collects the changes for one grant, by real path. ``known`` has those of the existing grants.
+
+    ``changes`` are to be made, in their order. ``kept`` have been made before, and must only stay recorded.
+    """
 
     def __init__(self, account: Account, known: Mapping[str, Change]) -> None:
         self._account = account
         self._known = known
         self.changes: dict[str, Change] = {}
+        self.kept: dict[str, Change] = {}
 
     def plan(self, path: str, use: Use, *, may_create: bool) -> None:
-        """Plan the ACL entries for ``path``, and create the missing files of a volume. A device may be missing."""
-        is_volume = use in (Use.VOLUME, Use.PROTECTED_VOLUME)
-        if is_volume and is_missing_device(Path(path)):
+        """Plan the ACL entries for a path that the operator has just named, and create a volume's missing files."""
+        if use in VOLUME_USES and is_missing_device(Path(path)):
             return
-        with resolve(path) as found:
-            found.check_has_one_name()
-            for directory in found.directories:
-                self._require(directory, SEARCH)
-            if found.target is not None:
-                self._plan_existing(found.target, use)
-            elif not (may_create and use is Use.VOLUME):
-                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
-            elif not self._can_create_in(found.parent):
-                self._create_placeholder(found)
-            if is_volume and (found.target is None or stat.S_ISREG(found.target.status.st_mode)):
+        with resolve(path, may_follow=True) as found:
+            self._plan_path(found, use, may_create=may_create)
+            if use in VOLUME_USES and (found.target is None or stat.S_ISREG(found.target.status.st_mode)):
                 self._plan_companions(found)
+
+    def plan_renewal(self, path: str, use: Use, recorded: Mapping[str, Change]) -> None:
+        """Plan the ACL entries for a granted path, which may lead to a new file, unless the user can choose that."""
+        if use in VOLUME_USES and is_missing_device(Path(path)):
+            return
+        with resolve(path, may_follow=True) as found:
+            if self._account.can_redirect(found) or not _are_mounted(recorded.values()):
+                self.kept = dict(recorded)
+            else:
+                self._plan_path(found, use, may_create=False)
+
+    def _plan_path(self, found: Resolution, use: Use, *, may_create: bool) -> None:
+        for directory in found.directories:
+            self._require(directory, SEARCH)
+        if found.target is not None:
+            self._plan_existing(found.target, use)
+        elif not (may_create and use is Use.VOLUME):
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+        elif not self._account.can_write(found.parent):
+            self._create_placeholder(found)
+        if use in VOLUME_USES:
+            self._keep_companions(str(found.parent.path / found.name))
 
     def _plan_existing(self, node: Node, use: Use) -> None:
         mode = node.status.st_mode
@@ -100,6 +158,10 @@ class ChangePlanner:
             if not stat.S_ISDIR(mode):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
             self._require(node, READ | WRITE | SEARCH)
+            is_made_sticky = self._known.get(str(node.path), Change()).is_made_sticky
+            is_made_writable = self.changes.get(str(node.path), Change()).permissions & WRITE
+            if is_made_writable and (is_made_sticky or not node.is_sticky):
+                self._add(node, Change(is_made_sticky=True))
         elif stat.S_ISDIR(mode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
         elif not (stat.S_ISREG(mode) or stat.S_ISBLK(mode)):
@@ -107,26 +169,40 @@ class ChangePlanner:
         elif use is Use.VOLUME and mode & 0o222:  # the array refuses a file that nobody may write to
             self._require(node, READ | WRITE)
             if node.status.st_size:
-                self._add(str(node.path), Change(has_data=True))
+                self._add(node, Change(has_data=True))
         else:
             self._require(node, READ)
+
+    def _keep_companions(self, stem: str) -> None:
+        directory = stem + SIDE_DIRECTORY_SUFFIX
+        for path, change in self._known.items():
+            if path in (stem + KEY_SUFFIX, stem + ATOMIC_LOG_SUFFIX, directory) or path.startswith(f"{directory}/"):
+                self.kept[path] = change
 
     def _plan_companions(self, volume: Resolution) -> None:
         """Plan the files beside a volume file. They exist if the volume has been served before."""
         stem = str(volume.parent.path / volume.name)
-        directory = stem + SIDE_DIRECTORY_SUFFIX
-        with resolve(directory) as found:
+        with suppress(UserError), resolve(stem + SIDE_DIRECTORY_SUFFIX) as found:  # a link must not block the volume
             if found.target is None:
-                names = []
                 self._create_side_directory(found)
-            else:
-                self._plan_existing(found.target, Use.DIRECTORY)
-                names = os.listdir(found.target.alias)
-        for path in (stem + KEY_SUFFIX, stem + ATOMIC_LOG_SUFFIX, *(f"{directory}/{name}" for name in names)):
-            with suppress(UserError), resolve(path) as found:  # an unsafe link must not block the volume
-                found.check_has_one_name()
-                if found.target is not None and stat.S_ISREG(found.target.status.st_mode):
-                    self._require(found.target, READ | WRITE)
+            elif stat.S_ISDIR(found.target.status.st_mode) and not self._account.can_redirect(found):
+                self._plan_side_directory(found.target)
+        self._plan_companion_file(stem + KEY_SUFFIX)
+        self._plan_companion_file(stem + ATOMIC_LOG_SUFFIX)
+
+    def _plan_side_directory(self, directory: Node) -> None:
+        if not self._account.can_change(directory):
+            for name in os.listdir(directory.alias):
+                self._plan_companion_file(str(directory.path / name))
+        self._require(directory, READ | WRITE | SEARCH)  # last, because the user can then replace the files
+
+    def _plan_companion_file(self, path: str) -> None:
+        with suppress(UserError), resolve(path) as found:
+            node = found.target
+            if node is None or not stat.S_ISREG(node.status.st_mode) or self._account.can_redirect(found):
+                return
+            if node.status.st_uid != self._account.uid:
+                self._require(node, READ | WRITE)
 
     def _create_placeholder(self, missing: Resolution) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -135,7 +211,7 @@ class ChangePlanner:
             self._give_away(file.fileno(), missing)
 
     def _create_side_directory(self, missing: Resolution) -> None:
-        if self._can_create_in(missing.parent) or os.statvfs(missing.parent.alias).f_flag & os.ST_RDONLY:
+        if self._account.can_write(missing.parent) or os.statvfs(missing.parent.alias).f_flag & os.ST_RDONLY:
             return
         os.mkdir(missing.name, 0o700, dir_fd=missing.parent.descriptor)
         flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -147,7 +223,8 @@ class ChangePlanner:
 
     def _give_away(self, descriptor: int, created: Resolution) -> None:
         """Give a new file to the user. Its name is synced here, because the user may be unable to open the parent."""
-        self._add(str(created.parent.path / created.name), Change(is_created=True))
+        change = Change(is_created=True, mount_point=_find_mount_point(created.parent.path))
+        self.changes[str(created.parent.path / created.name)] = change
         os.fchown(descriptor, self._account.uid, self._account.gid)
         os.fsync(descriptor)
         parent = os.open(created.parent.alias, os.O_RDONLY | os.O_CLOEXEC)
@@ -157,48 +234,51 @@ class ChangePlanner:
             os.close(parent)
 
     def _require(self, node: Node, permissions: int) -> None:
-        known = self._known.get(str(node.path))
-        if known is not None and known.is_created:
-            self._add(str(node.path), Change(is_created=True))
-        available = self._get_mode_permissions(node)
-        if known is None:
-            available |= self._get_acl_permissions(node)  # the administrator's own entry
-        if permissions & ~available:
-            self._add(str(node.path), Change(permissions))
+        known = self._known.get(str(node.path), Change())
+        if known.is_created:
+            self._add(node, Change(is_created=True))
+        previous = self._account.get_acl_permissions(node)
+        if known.permissions:
+            previous &= known.previous_permissions
+        if permissions & ~(self._account.get_mode_permissions(node) | previous):
+            node.check_has_one_name()
+            self._add(node, Change(permissions, previous))
 
-    def _add(self, path: str, change: Change) -> None:
-        self.changes[path] = self.changes.get(path, Change()) | change
-
-    def _can_create_in(self, directory: Node) -> bool:
-        return bool((self._get_mode_permissions(directory) | self._get_acl_permissions(directory)) & WRITE)
-
-    def _get_mode_permissions(self, node: Node) -> int:
-        status = node.status
-        shift = 6 if status.st_uid == self._account.uid else 3 if status.st_gid == self._account.gid else 0
-        return status.st_mode >> shift & 0o7
-
-    def _get_acl_permissions(self, node: Node) -> int:
-        return get_user_permissions(_read_acl(node), node.status.st_mode, self._account.uid)
+    def _add(self, node: Node, change: Change) -> None:
+        directory = node.path if stat.S_ISDIR(node.status.st_mode) else node.path.parent
+        change = replace(change, mount_point=_find_mount_point(directory))
+        self.changes[str(node.path)] = self.changes.get(str(node.path), Change()) | change
 
 
-def set_acl_entry(account: Account, path: str, permissions: int) -> None:
-    """Give the user exactly these permissions for the real ``path``."""
+def make_change(account: Account, path: str, change: Change) -> None:
+    """Give the user the permissions of ``change`` for the real ``path``."""
     with resolve(path) as found:
-        if found.target is None:
+        if (node := found.target) is None:
             return
-        if permissions & ~get_user_permissions(_read_acl(found.target), found.target.status.st_mode, account.uid):
-            found.check_has_one_name()
-        _write_entry(found.target, account, permissions)
+        if change.permissions & ~account.get_acl_permissions(node):
+            node.check_has_one_name()
+        if change.is_made_sticky:
+            _set_sticky(node, is_sticky=True)
+        _write_entry(node, account, change.permissions | change.previous_permissions)
 
 
-def undo_change(account: Account, path: str, change: Change) -> None:
-    """Take the real ``path`` away from the user. Delete it if it is empty, and root has created it."""
+def undo_change(account: Account, path: str, change: Change, remaining: Change | None) -> None:
+    """Undo the part of ``change`` to the real ``path`` that is not ``remaining``. This never adds a permission.
+
+    If nothing remains, an empty file is deleted if root has created it, or if the array has erased it. Raises
+    FileNotFoundError if the directory or its file system is absent, because the file may then return.
+    """
+    if not _are_mounted([change]):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
     with resolve(path) as found:
         if (node := found.target) is None:
             return
         status = node.status
         is_given = change.is_created and status.st_uid == account.uid
-        if stat.S_ISREG(status.st_mode) and not status.st_size and (is_given or change.has_data):
+        is_erased = change.has_data and not account.can_rename_along(found)
+        if remaining is not None:
+            _reduce_access(account, node, change, remaining)
+        elif stat.S_ISREG(status.st_mode) and not status.st_size and (is_given or is_erased):
             os.unlink(found.name, dir_fd=found.parent.descriptor)
         elif is_given:
             os.chown(node.alias, 0, 0)
@@ -207,19 +287,45 @@ def undo_change(account: Account, path: str, change: Change) -> None:
                 os.removexattr(node.alias, ACL_XATTR)
             with suppress(OSError):  # it is not an empty directory
                 os.rmdir(found.name, dir_fd=found.parent.descriptor)
-        elif change.permissions:
-            _write_entry(node, account, 0)
+        else:
+            _reduce_access(account, node, change, Change())
+
+
+def _reduce_access(account: Account, node: Node, change: Change, remaining: Change) -> None:
+    if change.permissions:
+        allowed = remaining.permissions | change.previous_permissions
+        _write_entry(node, account, account.get_acl_permissions(node) & allowed)
+    if change.is_made_sticky and not remaining.is_made_sticky:
+        _set_sticky(node, is_sticky=False)
+
+
+def _set_sticky(directory: Node, *, is_sticky: bool) -> None:
+    mode = stat.S_IMODE(os.fstat(directory.descriptor).st_mode)  # a new ACL has changed the group bits
+    os.chmod(directory.alias, mode | stat.S_ISVTX if is_sticky else mode & ~stat.S_ISVTX)
+
+
+def _find_mount_point(directory: PurePath) -> str:
+    return next(str(each) for each in (directory, *directory.parents) if os.path.ismount(each))
+
+
+def _are_mounted(changes: Iterable[Change]) -> bool:
+    return all(os.path.ismount(each.mount_point) for each in changes)
 
 
 def read_trusted_text(account: Account, path: str) -> str:
     """Return the text of a file that names further paths to grant, and that the user must not be able to change."""
-    with resolve(path) as found:
+    with resolve(path, may_follow=True) as found:
         if (node := found.target) is None or not stat.S_ISREG(node.status.st_mode):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         if node.status.st_uid == account.uid or node.status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
             raise UserError(
                 f"{path} names files for the array, and other users than root can change it",
                 fix=f"run chown root {path}, and chmod go-w {path}",
+            )
+        if account.can_rename_along(found):
+            raise UserError(
+                f"{path} names files for the array, and user {account.name} can replace it",
+                fix="move it to a directory of root",
             )
         with open(node.alias, encoding="utf-8", errors="replace") as file:
             return file.read(_MAX_TEXT_BYTES)

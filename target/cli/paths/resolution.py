@@ -1,8 +1,8 @@
 """Path resolution for root, which no other user can redirect. [IO]
 
 Each component is opened relative to the one before, and the kernel follows no link. Root then acts on the descriptors,
-so a later rename changes nothing. A link is accepted only in a directory that root alone can change. Elsewhere, the
-array's user could put one to /etc/shadow in the place of a granted file.
+so a later rename changes nothing. A symbolic link is followed only if root has made it, and nobody else can have moved
+it. Otherwise, the array's user could put one to /etc/shadow in the place of a granted file.
 """
 
 import errno
@@ -36,6 +36,16 @@ class Node:
         """True if only root can write to it. With an ACL, the group bits are the limit for every entry."""
         return self.status.st_uid == 0 and not self.status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
 
+    @property
+    def is_sticky(self) -> bool:
+        """True for a directory in which other users than its owner can rename only their own files."""
+        return bool(self.status.st_mode & stat.S_ISVTX)
+
+    def check_has_one_name(self) -> None:
+        """Raise UserError for a hard link, because nothing shows who has made it."""
+        if self.status.st_nlink > 1 and not stat.S_ISDIR(self.status.st_mode):
+            raise UserError(f"{self.path} has several hard links", fix="name a copy of it")
+
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
@@ -49,18 +59,20 @@ class Resolution:
     def parent(self) -> Node:
         return self.directories[-1]
 
-    def check_has_one_name(self) -> None:
-        """Raise UserError if the target may be a hard link that another user has made."""
-        if self.target is None or stat.S_ISDIR(self.target.status.st_mode):
-            return
-        if self.target.status.st_nlink > 1 and not self.parent.is_controlled_by_root:
-            problem = f"{self.target.path} is a hard link in a directory that other users than root can change"
-            raise UserError(problem, fix="name a copy of it")
+
+def _is_link_of_root(link: Node, directories: list[Node]) -> bool:
+    """Return True if only root can have put ``link`` at the end of ``directories``."""
+    if link.status.st_uid != 0 or link.status.st_nlink > 1 or not directories[-1].is_controlled_by_root:
+        return False
+    return all(each.is_controlled_by_root or (each.is_sticky and each.status.st_uid == 0) for each in directories)
 
 
 @contextmanager
-def resolve(path: str) -> Iterator[Resolution]:
-    """Resolve an absolute path. Blocks; raises OSError, or UserError for a symbolic link that is not trusted."""
+def resolve(path: str, *, may_follow: bool = False) -> Iterator[Resolution]:
+    """Resolve an absolute path. Blocks; raises OSError, or UserError for a symbolic link that is not followed.
+
+    ``may_follow`` is only for a path that the operator has named.
+    """
     with ExitStack() as stack:
 
         def open_node(real: PurePath, name: str, directory: int | None) -> Node:
@@ -90,8 +102,8 @@ def resolve(path: str) -> Iterator[Resolution]:
             link_count += 1
             if link_count > _MAX_LINKS:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
-            if not current.is_controlled_by_root:
-                problem = f"{target.path} is a symbolic link in a directory that other users than root can change"
+            if not (may_follow and _is_link_of_root(target, directories)):
+                problem = f"{target.path} is a symbolic link that another user than root may have put there"
                 raise UserError(problem, fix="name the path to which it should lead")
             remaining[:0] = PurePath(os.readlink("", dir_fd=target.descriptor)).parts
             target = current  # if the link is "."

@@ -331,7 +331,7 @@ def test_array_cannot_extend_a_grant(machine: Machine, port: int) -> None:
     machine.run(f"mkdir /srv/store; {init_command(port)} --store /srv/store; pairvol volume add inside 1M")
     machine.run("truncate -s 1M /srv/store/data.img; pairvol volume add data --file /srv/store/data.img")
     machine.run("pairvol snapshot create inside one; test -f /srv/store/inside.img")
-    machine.run(f"{AS_ARRAY} sh -c 'cd /srv/store; ln -sf /etc/shadow data.img; ln -s /etc/shadow new.img'")
+    machine.run(f"{AS_ARRAY} sh -c 'cd /srv/store; ! ln -sf /etc/shadow data.img && ln -s /etc/shadow new.img'")
     assert "symbolic link" in refusal(machine, "sudo pairvol volume add new --file /srv/store/new.img")
     machine.run("sed -i s,/srv/store/inside.img,/etc/gshadow, /var/lib/pairvol/secrets/site.json")
     machine.attempt(f"systemctl restart {ARRAY}")

@@ -12,7 +12,7 @@ import pytest
 from storage_model.errors import ErrorCode, UserError
 from storage_model.management.catalog import VolumeSettings
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
-from target.cli.paths.acl import READ, WRITE, get_user_permissions, set_user_permissions
+from target.cli.paths.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.cli.paths.grants import (
     Grant,
     Holder,
@@ -82,6 +82,9 @@ class Machine:
     async def record(self, *files: Path) -> None:
         """Write a site record with these volume files, as the array does, and apply it."""
         volumes = {each.name: VolumeRecord(VolumeSettings(0, 512, 512), Store(file=str(each))) for each in files}
+        await self.record_volumes(volumes)
+
+    async def record_volumes(self, volumes: dict[str, VolumeRecord]) -> None:
         (directory := self.installation.state_dir / SECRETS_DIRECTORY).mkdir(parents=True, exist_ok=True)
         (directory / SITE_RECORD_FILE).write_text(SiteRecord(volumes=volumes).encode())
         await self.start()
@@ -193,3 +196,132 @@ async def test_hand_written_volume_is_created_once_and_a_refused_reload_changes_
     (machine.private / "first").unlink()  # as if its file system were not mounted
     await machine.start()
     assert not (machine.private / "first").exists()
+
+
+async def test_link_in_a_revoked_side_directory_is_not_followed(machine: Machine) -> None:
+    new = machine.private / "new"
+    async with granted_for_command(machine.installation, [volume(new)], machine.problems.append, is_dry_run=True):
+        assert as_array("ln", "-s", machine.old, f"{new}.snapshots/1")
+    os.link(machine.old, f"{new}.snapshots/2")  # as the array can without fs.protected_hardlinks
+    await machine.run(volume(new))
+    assert can("-w", f"{new}.snapshots") and not can("-r", machine.old)
+
+
+async def test_links_in_a_revoked_store_are_refused_unless_root_has_made_them(machine: Machine) -> None:
+    (store := machine.private / "store").mkdir(0o755)
+    (store / "of-root").symlink_to(machine.old)
+    await machine.run(Need(str(store), Use.DIRECTORY))
+    await machine.record(store / "disk")
+    assert as_array("ln", "-s", machine.old, store / "soft")
+    assert not as_array("mv", store / "of-root", store / "moved")
+    await machine.record()
+    with pytest.raises(UserError, match="symbolic link"):
+        await machine.run(volume(store / "soft"))
+    await machine.run(volume(store / "of-root"), is_dry_run=True)
+    os.link(machine.old, store / "hard")
+    with pytest.raises(UserError, match="hard links"):
+        await machine.run(volume(store / "hard"))
+    assert not can("-r", machine.old)
+
+
+@pytest.mark.parametrize("name", ["disk", "disk.key", "disk.snapshots"])
+async def test_renamed_file_of_root_is_not_granted(machine: Machine, name: str) -> None:
+    (store := machine.private / "store").mkdir()
+    (store / "disk").write_text("data")
+    (other := store / "other").mkdir(0o700)
+    (other / "secret").touch(0o600)
+    (store / "secret").touch(0o600)
+    os.chown(store, ACCOUNT.uid, ACCOUNT.gid)
+    await machine.run(volume(store / "disk"))
+    await machine.record(store / "disk")
+    assert as_array("mv", other if name == "disk.snapshots" else store / "secret", store / name)
+    await machine.start()
+    assert not can("-r", store / name)
+    if name == "disk":
+        await machine.record()
+        assert (store / name).exists()  # although it looks like an erased volume
+    else:
+        await machine.run(volume(store / "disk"))
+        assert not can("-r", store / name)
+
+
+async def test_companions_of_root_stay_granted_until_their_volume_ends(machine: Machine) -> None:
+    Path(f"{machine.old}.snapshots").mkdir(0o700)
+    companions = [Path(f"{machine.old}{suffix}") for suffix in (".key", ".snapshots/1")]
+    for each in companions:
+        each.touch(0o600)
+    before = machine.describe()
+    for _ in range(2):
+        await machine.run(volume(machine.old))
+        await machine.record(machine.old)
+        assert all(can("-w", each) for each in companions)
+    await machine.record()
+    assert machine.describe() == before and not os.listxattr(companions[1])
+
+
+async def test_killed_command_keeps_its_volume_but_not_its_image(machine: Machine) -> None:
+    new = machine.private / "new"
+    unused_process = 1 << 23  # above PID_MAX_LIMIT
+    async with open_grants(machine.installation) as grants:
+        await grants.add(volume(new), Holder.COMMAND, unused_process)
+        await grants.add(Need(str(machine.old), Use.INPUT, is_temporary=True), Holder.COMMAND, unused_process)
+    await machine.record()
+    assert can("-w", new) and can("-w", f"{new}.snapshots") and not can("-r", machine.old)
+
+
+async def test_entry_of_the_administrator_is_restored(machine: Machine) -> None:
+    acl = set_user_permissions(b"", 0o700, ACCOUNT.uid, SEARCH)
+    os.setxattr(machine.private, ACL_XATTR, acl)
+    await machine.run(Need(str(machine.private), Use.DIRECTORY), is_dry_run=True)
+    assert os.getxattr(machine.private, ACL_XATTR) == acl
+
+
+async def test_ceph_keyring_is_granted_only_while_its_user_is_recorded(machine: Machine) -> None:
+    def store_of(user: str) -> VolumeRecord:
+        return VolumeRecord(VolumeSettings(0, 512, 512), Store(rbd="pool/a", ceph_conf=str(conf), ceph_user=user))
+
+    conf = machine.private / "ceph.conf"
+    conf.write_text(f"[client]\nkeyring = {machine.private}/$id\n")
+    conf.chmod(0o600)
+    for user in ("admin", "first", "second"):
+        (machine.private / user).touch(0o600)
+    for user in ("first", "second"):
+        await machine.run(*list_ceph_needs(ACCOUNT, str(conf), user))
+    await machine.record_volumes({"a": store_of("first"), "b": store_of("second")})
+    with pytest.raises(UserError, match="refused"):
+        await machine.run(*list_ceph_needs(ACCOUNT, str(conf), None), error=UserError("refused"))
+    assert not can("-r", machine.private / "admin")
+    await machine.record_volumes({"a": store_of("first")})
+    assert can("-r", conf) and can("-r", machine.private / "first") and not can("-r", machine.private / "second")
+
+
+async def test_syntax_error_revokes_nothing(machine: Machine) -> None:
+    config = machine.installation.config_file
+    config.touch(0o600)
+    for ending in ("", "["):
+        config.write_text(f'[[volumes]]\nfile = "{machine.old}"\n{ending}')
+        await machine.start()
+        assert can("-r", config) and can("-w", machine.old)
+
+
+@pytest.mark.parametrize("has_mount_point", [False, True])
+async def test_revocation_waits_for_an_absent_file_system(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, has_mount_point: bool
+) -> None:
+    away = machine.private.with_name("away")
+    if has_mount_point:
+        is_mount = os.path.ismount
+        monkeypatch.setattr(
+            os.path, "ismount", lambda path: not away.exists() if Path(path) == machine.private else is_mount(path)
+        )
+    before = machine.describe()
+    await machine.run(volume(machine.old))
+    await machine.record(machine.old)
+    machine.private.rename(away)
+    if has_mount_point:
+        machine.private.mkdir()
+    await machine.record()
+    assert "cannot revoke" in str(machine.problems[0])
+    away.replace(machine.private)
+    await machine.start()
+    assert machine.describe() == before
