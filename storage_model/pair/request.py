@@ -274,6 +274,8 @@ def _adjusted_epoch(
     base: PairEpoch, committed: PairEpoch, request: PairRequest, settings: PairSettings | None, *, is_stretched: bool
 ) -> PairEpoch:
     if request.verb is PairVerb.SELECT_ARBITER:
+        if not is_stretched:  # its P-VOL continues without a tiebreak, so its S-VOL must not be able to win one
+            raise PairRefused(Refusal.NOT_CONFIGURED, "only an active/active pair has an arbiter")
         # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
         return replace(base, is_joining=committed.is_joining and not committed.arbiter)
     base = replace(base, arbiter=committed.arbiter)  # like a swap in PAIR

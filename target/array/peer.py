@@ -243,9 +243,10 @@ class Peer:
             "link CA certificate": [each for each in tls.trusted if each not in presented],
         }
 
-    def find_group(self, name: str) -> PairGroup | None:
-        """Return the consistency group ``name``, or None if it has no pairs yet."""
-        return next((control.group for control in self.controls.values() if control.group.name == name), None)
+    def find_group(self, name: str, is_stretched: bool) -> PairGroup | None:
+        """Return the consistency group ``name`` for pairs of one mode, or None if it has no pairs yet."""
+        groups = (control.group for control in self.controls.values())
+        return next((each for each in groups if each.name == name and each.is_stretched is is_stretched), None)
 
     def add(self, control: PairControl) -> None:
         """Register a pair. A connected peer does not learn of it until :meth:`advertise` is called."""

@@ -344,11 +344,11 @@ class ArrayMachine:
             self.members[name] = _Member(lun, self.identity(name, lun, fence), each, self, self._assembly)
             units[lun] = self.members[name].unit
 
-    def _get_group(self, name: str) -> PairGroup:
+    def _get_group(self, name: str, is_stretched: bool) -> PairGroup:
         for group in self.groups:
-            if group.name == name:
+            if group.name == name and group.is_stretched is is_stretched:
                 return group
-        group = self._assembly.create_group(name)
+        group = self._assembly.create_group(name, is_stretched)
         self.groups.append(group)
         group.replicas.images = None
         group.auto_resync.backoff = NoBackoff(self.pass_time)

@@ -110,10 +110,11 @@ class Restores:
                     self._start_task(Restore(self._snapshots.list_records(number=record.number)), self._continue)
                 except UserError as error:
                     log.error("volume %s: not ready, because its restore is unfinished: %s", record.volume, error)
-        by_group: dict[str, list[str]] = {}
+        by_group: dict[tuple[str, bool], list[str]] = {}
         for volume in self._volumes.values():
             if volume.control and volume.control.replica.record.pending_restore and not volume.unit.is_restoring:
-                by_group.setdefault(volume.control.group_name, []).append(volume.name)
+                group = volume.control.group
+                by_group.setdefault((group.name, group.is_stretched), []).append(volume.name)
         for pairs in map(self.find_pairs, by_group.values()):
             self._start_resync(pairs, pairs.controls)
 

@@ -119,7 +119,7 @@ class PairControl:
         group: PairGroup,
         reservations: PairReservations,
         unit: PairedUnit,
-        get_group: Callable[[str], PairGroup],
+        get_group: Callable[[str, bool], PairGroup],
         on_regrouped: Callable[[], Awaitable[None]],
     ) -> None:
         self.replica = replica

@@ -1,6 +1,10 @@
 """Consistency group: pairs that change state, suspend and reconnect atomically (invariant I9). [C]
 
 An ungrouped pair is treated as a group of one.
+
+A group is identified by its name and its mode. The configuration has one mode for each name, but pairs change their
+groups one at a time, so a name can still be in force for pairs of the other mode. Those are a separate group, because a
+tiebreak must never decide for an active/passive pair.
 """
 
 from asyncio import create_task
@@ -63,6 +67,7 @@ class PairGroup:
     def __init__(
         self,
         name: str,
+        is_stretched: bool,
         store: RecordStore,
         snapshots: ArraySnapshots,
         wait_for: WaitWithTimeout[Any],
@@ -71,6 +76,7 @@ class PairGroup:
         resync_queue: ResyncQueue,
     ) -> None:
         self.name = name
+        self.is_stretched = is_stretched
         self.replicas = ReplicaGroup(name, store, now, self)
         self.wait_for = wait_for
         self.pairs: dict[str, Pair] = {}

@@ -65,7 +65,9 @@ class Handshake:
         """True if the arrays have the pair in different consistency groups, or may have before the next frame."""
         replica, peer = self._replica, self.peer_pair
         groups = {each.group for each in (replica.settings, replica.record.prepared_settings) if each is not None}
-        return peer is not None and {*groups, peer.present_group} != {replica.group.name}
+        if peer is None:
+            return False
+        return peer.stretched != replica.identity.is_stretched or {*groups, peer.present_group} != {replica.group.name}
 
     def on_link_up(self, advertised: AdvertisedPair | None) -> None:
         """Begin the handshake: check that the peer's volume matches the local one.

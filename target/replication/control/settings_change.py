@@ -5,6 +5,7 @@ The settings in force are part of the epoch (``PairEpoch.settings``). The config
 1. A reload gives each array the new settings, and the array advertises them to its peer.
 2. Once both arrays have the same ones and the pair is in PAIR, the leader commits an epoch with them. An active/active
    pair that changes its group gives up its arbiter in that epoch, so no register ever decides for two groups.
+   It therefore waits until the new group can give it another.
 3. Each array moves its replica to the group that its committed epoch names, also after a restart or a takeover. Until
    then the replica is *leaving*: it is a member of no group, and takes part in no request.
 4. An active/active pair joins its new group like a new pair (``target.replication.failover.arbiter_selection``).
@@ -36,15 +37,15 @@ EMPTY_GROUP_SECONDS = 2 * COMMIT_TIMEOUT_SECONDS
 class SettingsChange:
     """The background tasks that bring the configured settings of one pair into force.
 
-    ``group`` is the pair's present consistency group. ``get_group`` returns the group of a name, and creates it if
-    necessary. ``on_moved`` is awaited after the pair has moved to another group.
+    ``group`` is the pair's present consistency group. ``get_group`` returns the group of a name and a mode, and
+    creates it if necessary. ``on_moved`` is awaited after the pair has moved to another group.
     """
 
     def __init__(
         self,
         pair: Pair,
         group: PairGroup,
-        get_group: Callable[[str], PairGroup],
+        get_group: Callable[[str, bool], PairGroup],
         on_moved: Callable[[], Awaitable[None]],
     ) -> None:
         self.group = group
@@ -54,12 +55,25 @@ class SettingsChange:
         self._on_moved = on_moved
         self._committing: Task[None] | None = None
         self._moving: Task[None] | None = None
+        self._is_joining_after_move = False
         pair.update_settings = self.start
 
     @property
     def is_pending(self) -> bool:
-        """True until the configured settings are in force at this array."""
-        return self._replica.settings != self._replica.identity.settings or self._replica.is_leaving_group
+        """True until the configured settings are in force at this array, and a moved pair has joined its new group.
+
+        A new pair that joins a group does not count, because it may first need a full copy.
+        """
+        replica = self._replica
+        return replica.settings != replica.identity.settings or replica.is_leaving_group or self._is_joining_after_move
+
+    def can_enter(self, group: str) -> bool:
+        """Return False if a move to ``group`` would now leave the pair without an arbiter."""
+        replica = self._replica
+        if not replica.identity.is_stretched or group == replica.settings.group:
+            return True
+        target = self._get_group(group, True).replicas
+        return bool(target.shared_arbiter) or not any(each.is_member or each.is_joining for each in target.values())
 
     def configure(self, settings: PairSettings) -> None:
         """Make ``settings`` the desired ones. The caller then advertises them to the peer."""
@@ -68,6 +82,8 @@ class SettingsChange:
 
     def start(self) -> None:
         """Start the commit of new settings, and the move to another group, if they are due and not running."""
+        if not self._replica.record.committed.is_joining:
+            self._is_joining_after_move = False
         if self._moving is None and self._replica.is_leaving_group:
             self._moving = create_task(self._move())
             self._pair.tasks.add(self._moving)
@@ -90,6 +106,7 @@ class SettingsChange:
         """Return True if the state of the pair allows the commit. A resync image ties the pair to its group."""
         replica, record = self._replica, self._replica.record
         is_settled = replica.state is PairState.PAIR and replica.is_connected and not record.image
+        is_settled = is_settled and self.can_enter(replica.identity.group)
         return is_settled and not (record.disk_failed or replica.group.is_partitioned or replica.is_leaving_group)
 
     async def _commit(self) -> None:
@@ -130,10 +147,11 @@ class SettingsChange:
         """Move the pair between the objects of two groups, in one step. The caller holds the pair's locks."""
         replica = self._replica
         old = self.group
-        new = self._get_group(replica.settings.group)
+        new = self._get_group(replica.settings.group, replica.identity.is_stretched)
         log.info("pair %s: consistency group %s -> %s", replica.identity.name, old.name, new.name)
         old.remove(replica.identity.name)
         self.group = new
+        self._is_joining_after_move = replica.record.committed.is_joining
         replica.move_to(new.replicas)
         new.add(self._pair)
         if not old.pairs:

@@ -119,10 +119,7 @@ class ArbiterSelection:
 
     def _find_shared_arbiter(self) -> str:
         """Return the arbiter of all members if this array has their P-VOLs and none is changing; otherwise ""."""
-        members = self._replicas.members
-        arbiters = {each.record.committed.arbiter for each in members}
-        is_settled = all(each.is_leader and each.is_failover_ready and each.has_nothing_prepared for each in members)
-        return arbiters.pop() if is_settled and len(arbiters) == 1 and not self._replicas.is_partitioned else ""
+        return self._replicas.shared_arbiter if all(each.is_leader for each in self._replicas.members) else ""
 
     async def _advance_join(self, replica: Replica) -> bool:
         """Move the P-VOL of a joining pair to the members' array, or else give it their arbiter. True if committed."""

@@ -139,6 +139,14 @@ class ReplicaGroup(dict[str, Replica]):
         """The replicas that fail over together: all except those that are unpaired (SMPL), joining or leaving."""
         return [replica for replica in self.values() if replica.is_member]
 
+    @property
+    def shared_arbiter(self) -> str:
+        """The arbiter of all members if they are failover-ready and none is changing; otherwise ""."""
+        members = self.members
+        arbiters = {each.record.committed.arbiter for each in members}
+        is_settled = all(each.is_failover_ready and each.has_nothing_prepared for each in members)
+        return arbiters.pop() if is_settled and len(arbiters) == 1 and not self.is_partitioned else ""
+
     def describe_image(self, replica: Replica) -> ImageStatus | None:
         """Return the status of the resync image of ``replica``, if it has one or has lost one."""
         return None if self.images is None else self.images.describe(replica)

@@ -77,6 +77,15 @@ async def test_active_active_volume_changes_its_settings_without_a_copy(arrays: 
     assert "suspended" not in a.log[logged:] and "copying" not in a.log[logged:]
 
 
+async def test_active_active_volume_does_not_move_to_a_split_group(arrays: PairOfArrays) -> None:
+    a = arrays.a
+    await run(a, "volume add db 4M --active-active")
+    await run(a, "volume add log 4M --active-active --group shop")
+    await run(a, "pair split shop --force")
+    assert "would lose its protection" in await run(a, "volume set db --group shop", status=2)
+    assert (await a.status(0)).group_name == "db"
+
+
 async def test_active_passive_volume_changes_its_settings_only_in_sync(arrays: PairOfArrays) -> None:
     a, b = arrays.a, arrays.b
     await run(a, "volume add db 4M --active-passive")

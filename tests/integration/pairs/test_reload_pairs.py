@@ -8,6 +8,7 @@ import pytest
 
 from initiator_shim.pair_client import PairRefused
 from scripts.harness.configuration import PairSpec
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.harness.waiting import wait_until
@@ -116,6 +117,20 @@ async def test_reload_of_both_arrays_changes_the_group_and_the_fence_level(array
         return {(each.group_name, each.fence) for each in statuses} == {("first", FenceLevel.DATA)}
 
     await wait_until(has_changed, what="the new settings")
+
+
+async def test_new_pair_does_not_share_a_group_that_the_other_mode_is_leaving(arrays: PairOfArrays) -> None:
+    a, b = arrays.a, arrays.b
+    for array in (a, b):
+        await reload(array, VOLUME.format(2), PAIR)
+    await both_linked(arrays)
+    await a.control(7, PairOut.CREATE)
+    await a.until(7, PairState.PAIR)
+    volume = VOLUME.format(2).replace("later", "third").replace("7", "8")
+    pair = PAIR.replace("later", "third") + 'group = "later"\nactive_active = true\n'
+    assert "configuration reloaded" in await reload(a, VOLUME.format(2), PAIR, 'group = "other"\n', volume, pair)
+    status = await a.status(7)
+    assert (status.group_name, status.protection) == ("later", Protection.NONE)
 
 
 @pytest.mark.slow

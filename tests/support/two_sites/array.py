@@ -207,7 +207,7 @@ class Array:
     async def start(self) -> None:
         """Build all pairs from the persisted state, and start them."""
         self._units: dict[int, LogicalUnit] = {}
-        self.groups: dict[str, PairGroup] = {}
+        self.groups: dict[tuple[str, bool], PairGroup] = {}
         self.link = LinkEnd(self.wire, self.name, self)
         self.server, self.store = DeviceServer(self._units), _MetadataStore(self)
         self.server.peer_port_groups.replace({1: AccessState.ACTIVE_OPTIMIZED})  # the same group: no ALUA failover
@@ -255,7 +255,7 @@ class Array:
                 self._enable_failover(group)
 
     async def _on_regrouped(self) -> None:
-        self.groups = {name: group for name, group in self.groups.items() if group.pairs}
+        self.groups = {key: group for key, group in self.groups.items() if group.pairs}
         self._watch_groups()
         self.advertise()
 
@@ -265,10 +265,11 @@ class Array:
             if name in self.peer.members:
                 self.peer.members[name].control.on_advertised(advertised)
 
-    def _get_group(self, name: str) -> PairGroup:
-        if name in self.groups:
-            return self.groups[name]
-        group = self.groups[name] = self._assembly.create_group(name)
+    def _get_group(self, name: str, is_stretched: bool) -> PairGroup:
+        key = name, is_stretched
+        if key in self.groups:
+            return self.groups[key]
+        group = self.groups[key] = self._assembly.create_group(name, is_stretched)
         start = group.auto_resync.start
         # Replace the method, so that a pair stays suspended until its test calls enable_auto_resync().
         # Each test enables the automatic resync if it needs it.

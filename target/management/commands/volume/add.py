@@ -606,8 +606,9 @@ def _choose_source(
 
 def find_group_site(context: Context, sites: Sequence[InspectedSite], name: str, group: str) -> InspectedSite | None:
     """Return the site that has the P-VOLs of the other volumes in ``group``, if there is one."""
-    found = None if context.array.peer is None else context.array.peer.find_group(group)
-    roles = set() if found is None else {each.role for each in found.replicas.members if each.identity.name != name}
+    replicas = () if context.array.peer is None else context.array.peer.replicas
+    members = (each for each in replicas if each.is_member and each.group.name == each.identity.group == group)
+    roles = {each.role for each in members if each.identity.name != name}
     return sites[PairRole.P_VOL not in roles] if len(roles) == 1 else None
 
 

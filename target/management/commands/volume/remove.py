@@ -499,6 +499,11 @@ async def _change_settings(
             f"volume {name} is {control.replica.state.label}, and its settings can change only while it is in sync",
             fix="repeat the command when it is; see pairvol health",
         )
+    if not control.settings.can_enter(settings.group):
+        raise UserError(
+            f"group {settings.group} is not ready to fail over, so volume {name} would lose its protection there",
+            fix="repeat the command when all volumes of the group are in sync; see pairvol health",
+        )
     await _check_disks(replicas, name)
     action = f"give volume {name} group {settings.group}, fence level {settings.fence} and {settings.reads} reads"
     await context.present(Plan((action,), _plan_group(change, sites, name, settings)))

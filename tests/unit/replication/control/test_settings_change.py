@@ -6,11 +6,12 @@ from typing import Any
 import pytest
 
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
+from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.waiting import wait_until
 from target.scsi.unit.task import ScsiTask
-from tests.support.two_sites.array import BLOCK, Site, block
+from tests.support.two_sites.array import BLOCK, Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, reserve, write, write_with_retry
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import Pair, Stretched, TwoSites
@@ -97,6 +98,51 @@ async def test_active_active_pair_gets_the_primary_and_the_arbiter_of_its_new_gr
         data, log, index = (sites.arrays[1].members[name].replica for name in ("data", "log", "index"))
         assert (data.role, log.role) == (PairRole.P_VOL, PairRole.S_VOL)
         assert log.record.committed.arbiter != data.record.committed.arbiter == index.record.committed.arbiter
+
+
+@pytest.mark.parametrize("groups", [("two", "one"), ("new", "one"), ("two", "new")])
+@pytest.mark.parametrize("last", ["active", "passive"])
+async def test_pairs_of_different_modes_never_share_a_tiebreak(groups: tuple[str, str], last: str) -> None:
+    sites = TwoSites()
+    sites.configure("active", "one", stretched=True)
+    sites.configure("passive", "two")
+    async with sites:
+        await sites.mirror()
+        moves = dict(zip(("active", "passive"), groups, strict=True))
+        for pair in sorted(moves, key=lambda pair: pair == last):
+            _configure(_sides(sites, pair), group=moves[pair])
+            await _until_in_force(sites)
+            assert [side.control.group.tiebreak for side in _sides(sites, "passive")] == [None, None]
+        sites.wire.cut()
+        await sites.arrays[0].restart()
+        await wait_until(lambda: not any(each.group.is_partitioned for each in sites.replicas), what="the tiebreaks")
+        assert [await write(side, 1, side.name) for side in _sides(sites, "passive")] == [True, False]
+
+
+@pytest.mark.parametrize("has_witness", [False, True])
+async def test_active_active_pair_keeps_its_arbiter_until_its_new_group_has_one(has_witness: bool) -> None:
+    async with _make_sites(stretched=True) as sites:
+        await sites.mirror()
+        sides = _sides(sites, "data")
+        index = _sides(sites, "index")[0]
+        await index.do(PairVerb.SPLIT)
+        if not has_witness:
+            sites.witness.set_reachable_from()
+        _configure(sides, group="other")
+        await sleep(2 * ARBITER_MAX_FAILED_POLLS * ARBITER_POLL_SECONDS)  # virtual time
+        assert [(side.control.group_name, side.replica.is_failover_ready) for side in sides] == [("old", True)] * 2
+        await index.do(PairVerb.RESYNC)
+        await _until_in_force(sites)
+        assert sides[0].replica.record.committed.arbiter == index.replica.record.committed.arbiter
+
+
+async def test_change_of_group_is_pending_until_the_pair_has_an_arbiter() -> None:
+    async with Stretched() as pair:
+        await pair.mirror()
+        pair.witness.set_reachable_from()  # the new group waits for the witness before it selects the P-VOL's array
+        _configure([pair.a, pair.b], group="new")
+        await wait_until(lambda: not pair.a.control.settings.is_pending, what="the change")
+        assert pair.a.replica.is_failover_ready
 
 
 async def test_settings_of_one_array_alone_change_nothing() -> None:

@@ -31,7 +31,10 @@ def propose(request: PairRequest, **records: PairRecord) -> dict[str, PairEpoch]
 
     def value(name: str, each: PairRecord, own: PairRequest) -> PairEpoch:
         other = B if own.serial == A else A
-        return next_epoch(each, own, other_serial=other, quorum=name == "quorum", p_vol_written=False)
+        is_stretched = name != "passive"
+        return next_epoch(
+            each, own, other_serial=other, quorum=name == "quorum", p_vol_written=False, is_stretched=is_stretched
+        )
 
     return proposed_epochs("db", records, next(iter(records)), replace(request, group=True), value)
 
@@ -75,6 +78,11 @@ def test_pairs_already_in_the_target_state_are_left_out(
 def test_all_pairs_of_a_group_get_the_same_arbiter() -> None:
     values = propose(PairRequest(PairVerb.SELECT_ARBITER, A, arbiter="register"), data=PAIR, log=PAIR)
     assert {name: value.arbiter for name, value in values.items()} == {"data": "register", "log": "register"}
+
+
+def test_active_passive_pair_gets_no_arbiter() -> None:
+    with pytest.raises(PairRefused, match="only an active/active pair"):
+        propose(PairRequest(PairVerb.SELECT_ARBITER, A, arbiter="register"), passive=PAIR)
 
 
 @pytest.mark.parametrize("verb", list(PairVerb))
