@@ -44,6 +44,8 @@ from storage_model.management.catalog import (
 from storage_model.options.sizes import format_bytes
 
 _TOKEN_ID_LENGTH = 16
+_REPLACED = "replaced"
+"""The digest of a token whose new secret has not arrived yet. No secret matches it."""
 MAX_HISTORY = 1024
 """The number of changes that a version lists. It is assumed to include all older ones."""
 
@@ -159,7 +161,10 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         return Outline(tuple(sorted(self.history)), self.horizon, stamps)
 
     def without_revoked(self, outline: Outline) -> Catalog:
-        """Return the catalog without the hosts, mappings and tokens that the version of ``outline`` has deleted."""
+        """Return the catalog without the hosts, mappings and tokens that the version of ``outline`` has deleted.
+
+        A token whose secret was replaced stays without one, because its removal would override the replacement.
+        """
 
         def is_kept(*parts: str) -> bool:
             return not outline.has_deleted(path := " ".join(parts), self.stamps[path])
@@ -169,7 +174,11 @@ class CatalogVersion(Stored, frozen=True, dict=True):
             for name, host in self.catalog.hosts.items()
             if is_kept("host", name)
         }
-        tokens = {name: each for name, each in self.catalog.tokens.items() if is_kept(*_name_token(name, each))}
+        tokens = {
+            name: token if is_kept(*_name_secret(name, token)) else replace(token, digest=_REPLACED)
+            for name, token in self.catalog.tokens.items()
+            if is_kept("token", name)
+        }
         return replace(self.catalog, hosts=hosts, tokens=tokens)
 
     def _index_facts(self) -> dict[_Path, "_Fact"]:
@@ -186,8 +195,8 @@ def _is_grant(path: _Path) -> bool:
     return path[0] == "token" or (path[0] == "host" and len(path) != 3)
 
 
-def _name_token(name: str, token: ApiToken) -> _Path:
-    """Return the path of a token. Each secret has its own, so that its replacement deletes a fact."""
+def _name_secret(name: str, token: ApiToken) -> _Path:
+    """Return the path of a token's secret. Each has its own, so that its replacement deletes a fact."""
     return "token", name, token.digest[:_TOKEN_ID_LENGTH]
 
 
@@ -239,7 +248,9 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
         yield from ((("kept", name, site), True) for site in sites)
     if catalog.witness is not None:
         yield ("setting", "witness"), catalog.witness
-    yield from ((_name_token(name, token), token) for name, token in catalog.tokens.items())
+    for name, token in catalog.tokens.items():
+        yield ("token", name), True
+        yield _name_secret(name, token), token
     for name, host in catalog.hosts.items():
         yield ("host", name), True
         yield from ((("host", name, setting), getattr(host, setting)) for setting in _HOST_SETTINGS)
@@ -259,8 +270,9 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             catalog.schedules[name] = SnapshotSchedule(**{setting: values[setting,] for setting in _SCHEDULE_SETTINGS})
         elif kind == BACKUP and len(values) == 2:
             catalog.backups[name] = values["settings",]
-        elif kind == "token":
-            catalog.tokens[name] = max((facts[kind, name, *path] for path in values), key=lambda fact: fact.stamp).value
+        elif kind == "token" and () in values and len(values) > 1:
+            secrets = (facts[kind, name, *path] for path in values if path)
+            catalog.tokens[name] = max(secrets, key=lambda fact: (fact.value.digest != _REPLACED, fact.stamp)).value
         elif kind == "kept":
             catalog.kept[name] = tuple(site for (site,) in values)
         elif kind == "volume" and len(values) == 3:

@@ -7,6 +7,7 @@ from msgspec.structs import asdict, force_setattr
 
 from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
+from storage_model.options.token import redact_tokens
 
 MAX_TEXT_LENGTH = 1000
 _MAX_TIME = 1 << 35  # in the year 3058; later times cannot be formatted everywhere
@@ -38,7 +39,11 @@ class Event(Message, frozen=True):
 
 
 def make_printable(text: str) -> str:
-    """Limit the length of ``text`` and escape its control characters, because hosts choose parts of it."""
+    """Limit the length of ``text`` and escape its control characters, because hosts choose parts of it.
+
+    Tokens are redacted, because an operator can give one in place of any argument, and read-only clients see the text.
+    """
+    text = redact_tokens(text)
     if not text.isprintable():
         text = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:MAX_TEXT_LENGTH])
     return text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH - 3]}..."

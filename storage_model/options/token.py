@@ -4,6 +4,7 @@ A token is one word with all that a command needs to connect: an address, the id
 """
 
 import base64
+import re
 import struct
 import zlib
 from contextlib import suppress
@@ -30,6 +31,9 @@ _SERVICE_HEADER = struct.Struct(f">{_FINGERPRINT_BYTES}s{SERVICE_SECRET_BYTES}sH
 _VAULT_PREFIX = "pb1"
 _SHIM_PREFIX = "ps1"
 _KINDS = {_PREFIX: "join", _WITNESS_PREFIX: "witness", _VAULT_PREFIX: "vault", _SHIM_PREFIX: "shim"}
+API_TOKEN_PREFIX = "pa1"  # noqa: S105 - not a secret
+_ANY_TOKEN = re.compile(f"{API_TOKEN_PREFIX}[0-9a-f]{{16,}}|(?:{'|'.join(_KINDS)})[a-z2-7]{{32,}}", re.IGNORECASE)
+"""A token of any kind, or enough of its start to matter, because messages truncate long values."""
 MAX_SHIM_TOKEN_BYTES = 16 << 10
 _CHECKSUM_BYTES = 3
 _HOST_NAME = 0
@@ -178,6 +182,11 @@ class ShimToken:
             _describe_invalid(word, _SHIM_PREFIX),
             fix=f"run pairvol host add IQN at an array, and copy the whole word that starts with {_SHIM_PREFIX}",
         )
+
+
+def redact_tokens(text: str) -> str:
+    """Return ``text`` with a placeholder for each word that has the format of a token, including an API token."""
+    return _ANY_TOKEN.sub("[token]", text)
 
 
 def renewal_hint(issuer: str, peer: str) -> str:

@@ -37,6 +37,8 @@ class UnitReport(Message, frozen=True):
     faults: tuple[FaultReport, ...] = ()
     used_bytes: int | None = None
     """The space that the backing store had allocated some seconds ago, or None if it cannot tell."""
+    gateway_role: str = ""
+    """This array's role for a shared Ceph volume, such as "active", or "" for any other volume."""
 
 
 class SessionReport(Message, frozen=True):

@@ -118,4 +118,5 @@ def _build_unit_report(
             if each.fault.match.lun in (None, unit.lun)
         ),
         get_used_bytes(name),
+        "" if unit.gateway is None else unit.gateway.role,
     )

@@ -33,7 +33,7 @@ from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.management.progress import Progress
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.pair.protection import Protection
-from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -188,7 +188,7 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     if is_rebuild := await _is_rebuild(pairs, units[0].status, request.source):
         text = f"any data of {name} at {units[0].status.peer_name}, which has lost its state, is overwritten"
         losses.append(Loss(LossKind.DATA, text))
-    if request.source is None and all(is_in_target_state(command, unit.status) for unit in units):
+    if all(_is_resynced(unit.status, command, request.source) for unit in units):
         await operator.present(Plan())
     else:
         await _change(pairs, units, operator, command, Plan(losses=tuple(losses)), is_rebuild=is_rebuild)
@@ -199,6 +199,15 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
                 text = f"it is now {status.state_name}; see pairvol health"
                 return await _miss_goal(pairs, after, operator, status.volume_name, text)
     return await _finish(pairs, units, operator)
+
+
+def _is_resynced(status: PairStatus, command: PairControlOut, source: str | None) -> bool:
+    """Return True if a resync from the site ``source``, or else from the primary, has nothing to do."""
+    if source is None:
+        return is_in_target_state(command, status)
+    is_in_sync = status.state is PairState.PAIR and StatusFlag.LINK_UP in status.flags
+    is_from_primary = _is_this_site(status, "--from", source) is (status.role is PairRole.P_VOL)
+    return is_in_sync and is_from_primary and not status.verify_differing_bytes
 
 
 def check_resync(request: ResyncRequest) -> None:
@@ -405,15 +414,17 @@ async def verify(pairs: TwoSiteAccess, operator: Operator, request: VerifyReques
 async def activate(pairs: PairAccess, operator: Operator, request: ActivateRequest) -> ActivateResult:
     """Make this array the active gateway of Ceph volumes."""
     units = [await find_volume(pairs, name) for name in request.volumes]
-    await operator.present(Plan(tuple(f"make this array the active gateway of {unit.volume}" for unit in units)))
     for unit in units:
-        if (rejection := await pairs.send(unit.lun, PairControlOut(PairOut.ACTIVATE))) is None:
-            continue
-        if rejection.refusal is Refusal.NOT_CONFIGURED:
+        if not unit.gateway_role:
             raise UserError(
                 f"activate {unit.volume}: not an unpaired Ceph volume",
                 fix=f"to serve a replicated volume here, run pairvol pair swap {unit.volume}",
             )
+    inactive = (unit.volume for unit in units if unit.gateway_role != "active")
+    await operator.present(Plan(tuple(f"make this array the active gateway of {name}" for name in inactive)))
+    for unit in units:  # also if it is active, because the command then waits for the image's lock
+        if (rejection := await pairs.send(unit.lun, PairControlOut(PairOut.ACTIVATE))) is None:
+            continue
         text = rejection.text if rejection.refusal is None else rejection.refusal.text
         raise UserError(f"activate {unit.volume}: {text}{general_hint(rejection.refusal)}")
     return ActivateResult(tuple(unit.lun for unit in units), tuple(unit.volume for unit in units))

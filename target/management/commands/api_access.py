@@ -4,15 +4,12 @@ The catalog has only the digest of a token. Both sites therefore accept it, and 
 """
 
 import asyncio
-import errno
-import os
 import secrets
-import socket
 import ssl
 from contextlib import suppress
 from dataclasses import replace
 
-from storage_model.errors import UserError, fix_for_listening
+from storage_model.errors import UserError
 from storage_model.management.api_access import (
     API_SET,
     TOKEN_ADD,
@@ -29,26 +26,26 @@ from storage_model.management.catalog import ApiToken
 from storage_model.management.command import Request
 from storage_model.management.plan import Plan
 from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.options.token import API_TOKEN_PREFIX, redact_tokens
 from storage_model.protocol.management import DEFAULT_API_PORT
 from target.array.portals import list_portals
 from target.configuration.api_listener import ApiListener
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.configuration import check_is_this_site
+from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import Context, PeerUnavailable, handles, step
 from target.management.setup.greeting import format_fingerprint
-from target.management.setup.site_directory import check_is_local
 from target.network.certificates import format_pinned_key, generate_service_certificate
 
 MAX_TOKENS = 256
-_TOKEN_PREFIX = "pa1"  # noqa: S105 - not a secret
 _TOKEN_BYTES = 20
 
 
 @handles(TOKEN_ADD)
 async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResult:
     """Create a token for the API of both sites, unless it exists. Its secret is returned only once."""
-    name = check_name(request.name, "NAME")
+    name = _check_token_name(request.name)
     async with changing_catalog(context, needs_peer=False) as change:
         old = change.catalog.tokens.get(name)
         is_read_only = request.read_only or (old is not None and old.is_read_only)
@@ -62,7 +59,7 @@ async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResul
         await context.present(Plan((f"{action} {name}",) if is_new else ()))
         secret = None
         if is_new:
-            secret = _TOKEN_PREFIX + secrets.token_hex(_TOKEN_BYTES)
+            secret = API_TOKEN_PREFIX + secrets.token_hex(_TOKEN_BYTES)
             try:
                 await change.commit_token(name, ApiToken(ApiToken.hash_secret(secret), is_read_only))
             except Unfinished as error:  # a repetition could not return the secret
@@ -72,14 +69,22 @@ async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResul
 
 @handles(TOKEN_REMOVE)
 async def remove_token(context: Context, request: TokenRemoveRequest) -> TokenRemoveResult:
-    """Revoke a token at both sites, if it exists. Commands that it has started continue."""
-    name = check_name(request.name, "NAME")
+    """Revoke a token at both sites, if it exists. Its commands continue only if they have begun their change."""
+    name = _check_token_name(request.name)
     async with changing_catalog(context, needs_peer=False) as change:
         has_existed = name in change.catalog.tokens
         await context.present(Plan((f"revoke the token {name}",) if has_existed else ()))
         if has_existed:
             await change.commit_token(name, None)
     return TokenRemoveResult(name, has_existed, tuple(sorted(change.catalog.tokens)), change.absent_site)
+
+
+def _check_token_name(text: str) -> str:
+    """Return ``text`` if it is a valid name. Raises UserError, which does not repeat a secret."""
+    if redact_tokens(text) != text:
+        fix = "give a name such as alice; pairvol site list --credentials lists the names"
+        raise UserError("NAME is the secret of a token, not its name", fix=fix)
+    return check_name(text, "NAME")
 
 
 async def _list_listeners(change: CatalogChange) -> tuple[ApiSite, ...]:
@@ -122,9 +127,7 @@ async def _plan_listener(context: Context, text: str) -> ApiListener:
     if is_wildcard_address(address.host):
         listen = address
         address = Address(split_address(list_portals(context.array)[0].address).host, address.port)
-    await asyncio.to_thread(check_is_local, listen.host, "--api")
-    if old is None or old.listen.port != listen.port:
-        await asyncio.to_thread(_check_port_is_free, listen)
+    await probe_listener("--api", listen, () if old is None else (old.listen,))
     if old is not None and old.address.host == address.host:
         return ApiListener(address, listen, old.key_pair)
     try:
@@ -142,13 +145,3 @@ def _parse_address(text: str) -> Address:
     if not address.port:
         raise UserError(f"{label}: clients cannot connect to port 0", fix=f"omit the port to use {DEFAULT_API_PORT}")
     return address
-
-
-def _check_port_is_free(address: Address) -> None:
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    try:
-        socket.create_server(address, family=family).close()
-    except OSError as error:
-        if error.errno in (errno.EADDRINUSE, errno.EACCES):
-            problem = f"--api {address}: cannot listen: {os.strerror(error.errno)}"
-            raise UserError(problem, fix=fix_for_listening(error)) from None

@@ -30,8 +30,9 @@ from target.configuration.credentials import changed_secrets, load_secrets
 from target.configuration.portals import all_portal_groups
 from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.schema import parse_address
-from target.configuration.site_record import DefaultStore
+from target.configuration.site_record import DefaultStore, Setup
 from target.configuration.volume_files import keep_equivalent_paths
+from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import Context, handles
 from target.management.setup.default_store import check_default_store, parse_default_store
 from target.management.setup.site_directory import SiteDirectory
@@ -96,12 +97,23 @@ async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetR
         if set(_list_groups(config)[new.portal_group_tag]) != set(map(new.localize, new.portals)):
             problem = "the array runs with --portal, which overrides the portals"
             raise UserError(problem, fix="restart it without that option")
+        await _probe_portals(context, old, new)
         removed = tuple(str(address) for address in old.portals if address not in new.portals)
         actions = [f"accept logins at {address}" for address in new.portals if address not in old.portals]
         actions += [f"stop accepting logins at {address}; its sessions stay open" for address in removed]
+        if not actions and new.portals != old.portals:
+            actions = [f"list the portals in the order {', '.join(map(str, new.portals))}"]
         await context.present(Plan(tuple(actions)))
         await context.change_record(lambda record: replace(record, setup=new))
     return PortalSetResult(context.site, tuple(map(str, new.portals)), removed)
+
+
+async def _probe_portals(context: Context, old: Setup, new: Setup) -> None:
+    """Raise UserError unless the array can listen at each portal that ``new`` adds."""
+    wanted = set(map(new.localize, new.portals))
+    bound = set(map(split_address, context.array.portal.groups[old.portal_group_tag].addresses))
+    for address in sorted(wanted - bound - set(map(old.localize, old.portals))):
+        await probe_listener("--portal", address, bound - wanted)
 
 
 @handles(WEB_SET)
@@ -115,6 +127,9 @@ async def set_web_ui(context: Context, request: WebSetRequest) -> WebSetResult:
         if config.http.listen != address:
             problem = f"the web UI is set by --http or in {config.source}"
             raise UserError(problem, fix="remove that setting, and restart the array")
+        if address is not None:
+            served = context.reloader.config.http.listen
+            await probe_listener("--http", address, () if served is None else (served,))
         action = "stop the web UI" if address is None else f"serve the web UI at {address}"
         await context.present(Plan(() if address == context.record.web_address else (action,)))
         await asyncio.to_thread(directory.provide_web_password, address)

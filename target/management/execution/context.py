@@ -154,6 +154,8 @@ class Context:
     _approval: _Approval | None = None  # None in a step, which the plan of its command covers
     is_administrator: bool = True
     """False for a read-only token."""
+    check_caller: Callable[[], object] = lambda: None
+    """Raises UserError if the token that started the command has been revoked."""
 
     @property
     def site(self) -> str:
@@ -193,14 +195,16 @@ class Context:
     async def present(self, plan: Plan) -> None:
         """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.
 
-        Ends the command if it is a dry run. Raises UserError if a site lacks the space, or if the plan has losses and
-        the command lacks ``--force``.
+        Ends the command if it is a dry run. Raises UserError if a site lacks the space, if the plan has losses and the
+        command lacks ``--force``, or if its token was revoked before its first plan, as during the wait for the lock.
         """
         approval = self._approval
         assert approval is not None, "only a command that changes something has a plan"
         await self._space.reserve((need for need in plan.space if need.site == self.site), approval.reservations)
         if needs_at_peer := tuple(need for need in plan.space if need.site != self.site):
             await self.peer.run(check_space, _SpaceRequest(needs_at_peer))
+        if not approval.is_granted:
+            self.check_caller()
         if approval.is_dry_run:
             raise _DryRunEnded(plan)
         plan.require_confirmation(is_forced=approval.is_forced)

@@ -44,6 +44,8 @@ class Caller:
     origin: str
     is_local: bool = False
     is_read_only: bool = False
+    check_validity: Callable[[], object] = lambda: None
+    """Raises UserError if the client's token has been revoked since its authentication."""
 
 
 @dataclass(slots=True)
@@ -51,6 +53,8 @@ class RunningCommand:
     """The output of a command: its progress, and at its end either ``result`` or ``error``."""
 
     job: Job
+    caller: Caller
+    is_read_only: bool
     result: JsonObject | None = None
     error: UserError | None = None
     _progress: list[Progress] = field(default_factory=list)
@@ -86,11 +90,22 @@ class RunningCommand:
         self._has_news.set()
 
     async def take_progress(self, timeout_seconds: float) -> list[Progress]:
-        """Wait for progress, the end of the command or the timeout. Return the progress since the previous call."""
+        """Wait for progress, the end of the command or the timeout. Return the progress since the previous call.
+
+        A read-only command ends if its token has been revoked. Any other does not, so that a client that replaces its
+        own token gets the new one.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_seconds):
                 await self._has_news.wait()
         self._has_news.clear()
+        if self.is_read_only:
+            try:
+                self.caller.check_validity()
+            except UserError as error:
+                self.result = None
+                self.error = error
+                return []
         progress = list(self._progress)
         self._progress.clear()
         return progress
@@ -210,9 +225,11 @@ class ManagementService:
         self._authorize(command, job, caller)
         if len(self._tasks) >= MAX_TASKS:
             raise UserError("the array is running too many commands", fix="try again later", code=ErrorCode.BUSY)
-        running = RunningCommand(job)
+        running = RunningCommand(job, caller, command.is_read_only)
         context = self.new_context(job.origin, is_local=caller.is_local, progress=running.report)
-        context = replace(context, job=job, is_administrator=not caller.is_read_only)
+        context = replace(
+            context, job=job, is_administrator=not caller.is_read_only, check_caller=caller.check_validity
+        )
         task = self._spawn(self._run_job(command, context, arguments))
         task.add_done_callback(running.end)
         try:
@@ -246,7 +263,7 @@ class ManagementService:
             result = await command.execute(context, arguments)
         except (PairvolError, VolumeError, OSError) as error:
             outcome = "refused" if isinstance(error, NotConfirmed) else "failed"
-            log.log(level, "%s by %s: %s: %s", label, context.origin, outcome, error)
+            log.log(level, "%s by %s: %s: %s", label, context.origin, outcome, make_printable(str(error)))
             if isinstance(error, UnknownName) and name in commands:
                 from target.management.commands.other_site import find_at_peer  # see import_deferred_modules
 

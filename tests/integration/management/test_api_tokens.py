@@ -1,6 +1,9 @@
 """The TLS listener of the API, and its tokens."""
 
+import asyncio
 import json
+import signal
+import socket
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -9,9 +12,11 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites, run_module
 from storage_model.errors import ErrorCode, UserError
-from storage_model.options.address import split_address
+from storage_model.options.address import Address, split_address
+from storage_model.options.token import VaultToken, WitnessToken
 from storage_model.protocol.management import OPENAPI_PATH, JsonObject
 from target.api.client import ApiClient
+from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
 from target.network.dialer import dial
@@ -125,6 +130,90 @@ async def test_new_secret_ends_the_old_one_and_keeps_the_role(site: ManagedSite)
     new = connect_api(listener, await add_token(site, "viewer", new_secret=True))
     assert await find_error(connect_api(listener, old)) is ErrorCode.UNAUTHORIZED
     assert (await find_error(new), await find_error(new, "config reload")) == (None, ErrorCode.FORBIDDEN)
+
+
+async def test_token_in_place_of_another_argument_is_not_logged(site: ManagedSite) -> None:
+    secret = await add_token(site, "admin")
+    for command in ("token add", "token remove"):
+        with pytest.raises(UserError, match="NAME is the secret of a token"):
+            await site.manage(command, name=secret)
+    service = Address("127.0.0.1", 1), bytes(range(16)), bytes(range(16))
+    join = site.settings["token"]
+    witness = WitnessToken(*service).encode()
+    vault = VaultToken(*service).encode()
+    await site.cli("site", "revoke", join)
+    await site.cli("backup", "add", vault, "db")
+    await site.cli("volume", "grow", secret, "1G")
+    with pytest.raises(UserError):
+        await site.manage("witness set", endpoints=[witness])
+    seen = json.dumps(await site.manage("events")) + site.log
+    assert "token remove [token]" in seen
+    assert not [each for each in (secret, join, witness, vault) if each[:30] in seen]
+
+
+async def test_body_that_arrives_after_the_revocation_is_refused(site: ManagedSite) -> None:
+    listener = await enable_api(site)
+    token = await add_token(site, "admin")
+    dialed = await dial(split_address(listener["url"].removeprefix("https://")), None)
+    head = f"POST /v1/job/list HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\nContent-Length: 2\r\n"
+    with closing(dialed.writer):
+        dialed.writer.write(f"{head}\r\n{{}}{head}\r\n".encode())  # the first response shows that the head has arrived
+        assert b" 200 " in await dialed.reader.readuntil(b"}\n")
+        await site.manage("token remove", name="admin")
+        dialed.writer.write(b"{}")
+        assert b" 401 " in await dialed.reader.readline()
+        dialed.writer.transport.abort()
+
+
+async def test_token_that_replaces_itself_gets_the_new_secret(site: ManagedSite) -> None:
+    listener = await enable_api(site)
+    api = connect_api(listener, await add_token(site, "admin"))
+    new = (await api.run("token add", {"name": "admin", "new_secret": True}))["token"]
+    assert await find_error(connect_api(listener, new)) is None
+
+
+async def test_dry_run_refuses_an_address_at_which_the_array_cannot_listen(site: ManagedSite) -> None:
+    port = split_address((await enable_api(site))["url"].removeprefix("https://")).port
+    web_port = free_port()
+    await site.manage("site set --http", address=f"127.0.0.1:{web_port}")
+    await site.manage("site set --http", address=f"0.0.0.0:{web_port}", dry_run=True)
+    await site.manage("site set --api", address=f"0.0.0.0:{port}", dry_run=True)
+    await site.manage("site set --portal", addresses=["0.0.0.0"], dry_run=True)
+    with socket.create_server(("127.0.0.2", port)):
+        for address, problem in (("192.0.2.77:3260", "not an address of"), (f"127.0.0.2:{port}", "already in use")):
+            for option in ("--portal", "--http", "--api"):
+                refused = await site.cli("site", "set", option, address, "--dry-run")
+                assert refused.status == 2 and problem in refused.error, (option, refused)
+
+
+@pytest.mark.slow
+async def test_revocation_ends_a_wait_and_a_command_that_has_not_got_the_lock(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        berlin = sites.berlin
+        assert (await berlin.cli("volume", "add", "db", "1M", "--active-passive")).status == 0
+        api = connect_api(await enable_api(berlin), await add_token(berlin, "alice"))
+        has_progress = asyncio.Event()
+        waiting = asyncio.create_task(
+            api.run("pair wait", {"name": "db", "state": "split"}, lambda _: has_progress.set())
+        )
+        await has_progress.wait()
+
+        async def is_listed(command: str) -> bool:
+            return any(each["command"].startswith(command) for each in (await berlin.manage("job list"))["jobs"])
+
+        sites.paris.process.send_signal(signal.SIGSTOP)  # the removal then blocks later commands
+        try:
+            removal = asyncio.create_task(berlin.manage("token remove", name="alice"))
+            await wait_until(lambda: is_listed("token remove"))
+            queued = asyncio.create_task(find_error(api, "token add", name="mallory"))
+            await wait_until(lambda: is_listed("token add"))
+        finally:
+            sites.paris.process.send_signal(signal.SIGCONT)
+        await removal
+        assert await queued is ErrorCode.UNAUTHORIZED
+        assert (await berlin.manage("token remove", name="alice"))["remaining"] == []
+        with pytest.raises(UserError, match="revoked"):
+            await asyncio.wait_for(waiting, 10)
 
 
 @pytest.mark.slow

@@ -130,7 +130,7 @@ async def test_portal_set_moves_the_listener_and_keeps_the_sessions(site: Manage
     await site.manage("host add", name="iqn.2026-11.org.example:host", chap=False)
     session = await array.connect("iqn.2026-11.org.example:host")
     await manage(state, "site set --portal", addresses=[f"127.0.0.1:{port}"])
-    with pytest.raises(UserError, match=rf"portal 198.51.100.77:{port}: cannot listen"):
+    with pytest.raises(UserError, match=r"--portal 198.51.100.77: not an address of this machine"):
         await manage(state, "site set --portal", addresses=["127.0.0.2", "198.51.100.77"])
     with pytest.raises(UserError, match="cannot connect to port 0"):
         await manage(state, "site set --portal", addresses=["127.0.0.1:0"])

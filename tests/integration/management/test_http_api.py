@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from scripts.harness.managed_sites import ManagedSites
 from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
 from storage_model.protocol.management import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE
 from target.harness.arrays import Array
@@ -83,6 +85,30 @@ async def test_command_continues_without_its_client(state: Path) -> None:
         return any(each["text"].startswith("volume add db") and "completed" in each["text"] for each in events)
 
     await wait_until(has_completed)
+
+
+@pytest.mark.slow
+async def test_client_that_half_closes_gets_the_result_of_a_command_with_progress(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+
+        async def is_waiting() -> bool:
+            return any(each["progress"] for each in (await sites.berlin.manage("job list"))["jobs"])
+
+        reader, writer = await connect(sites.berlin.state)
+        with closing(writer):
+            sites.paris.process.send_signal(signal.SIGSTOP)
+            try:
+                writer.write(b'POST /v1/token/add HTTP/1.1\r\nHost: a\r\nContent-Length: 12\r\n\r\n{"name":"a"}')
+                writer.write_eof()
+                await wait_until(is_waiting)
+            finally:
+                sites.paris.process.send_signal(signal.SIGCONT)
+            assert (await reader.read()).startswith(b"HTTP/1.1 200")
+
+
+async def test_dry_run_of_activate_refuses_a_volume_without_a_gateway(state: Path) -> None:
+    status, failure = await send(state, "POST /v1/volume/activate", b'{"volumes": ["0"], "dry_run": true}')
+    assert status == 409 and "not an unpaired Ceph volume" in failure["problem"]
 
 
 async def test_openapi_document_has_every_command(state: Path) -> None:

@@ -43,6 +43,10 @@ _NOT_INTERRUPTED = (
     Invocation("reload", "config reload"),
     Invocation("link-address", "site set --link-address 127.0.0.1:7777"),
     Invocation("throttle", "pair throttle log 1M"),
+    Invocation("resync-from", "pair resync log --from berlin --force --wait", prepare=("pair split log",)),
+    Invocation(
+        "portal-order", "site set --portal 127.0.0.3 127.0.0.1", prepare=("site set --portal 127.0.0.1 127.0.0.3",)
+    ),
     Invocation("reconnect", "site reconnect"),
     Invocation("schedule-off", "snapshot schedule log --off", prepare=("snapshot schedule log --every 1h --keep 2",)),
 )

@@ -31,6 +31,7 @@ from target.assembly.running_array import running_array
 from target.cli.arguments import parse_arguments
 from target.cli.main import report_error
 from target.iscsi.portal import AdminConnection, IscsiPortal
+from target.management.commands import listener_probe
 from target.management.services.api import server as api_server
 from target.management.services.api.server import ApiServer
 from target.management.services.join_service import JoinService
@@ -178,6 +179,7 @@ class World(Environment):
             (HealthMonitor, "start", start_health),  # with real files, it can run
             (JoinService, "start", _do_nothing),  # the simulated network lacks asyncio's TLS
             (link_transport, "is_loopback", lambda host: False),  # it would tune a real socket
+            (listener_probe, "_probe", lambda *arguments: None),  # it would bind a real socket
             (IscsiPortal, "start_unix_socket", _listen_on_iscsi_socket),
             (ApiServer, "listen_on_admin_socket", _listen_on_admin_socket),
             (target.iscsi.portal, "find_peer_user", lambda socket: "root"),

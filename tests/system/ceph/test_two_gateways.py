@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 import signal
 import struct
 import time
@@ -31,6 +32,7 @@ async def test_gateways_present_one_lu_with_active_and_standby_paths(gateways: G
     port = gateways.arrays[2].address[1]
     assert f"rbd:{gateways.image} (standby)" in (await cli(port, "status", "-v"))[1]
     assert await cli(port, "volume", "activate", "0") == (0, "volume volume0: this gateway is now active\n", "")
+    assert not json.loads((await cli(port, "volume", "activate", "0", "--json"))[1])["is_changed"]
     assert result_of(await one.session.execute(0, bytes(6))) == (6, 0x2A06)
     assert (await one.groups(), await two.read(0)) == ({1: STANDS_BY, 2: OPTIMIZED}, X)
     await gateways.arrays[2].end_by(signal.SIGTERM)

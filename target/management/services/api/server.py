@@ -7,6 +7,7 @@ nothing. The management service then starts the command in a task of its own, an
 import asyncio
 import logging
 from collections.abc import Awaitable, Mapping
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 
@@ -124,6 +125,7 @@ class ApiServer:
             caller = self._authenticate(client, head)
             client.admit()
             body = await http.read_body(MAX_REQUEST_BYTES)
+        caller.check_validity()
         self._check_session(head)
         if head.path == OPENAPI_PATH:
             _require_method(head, "GET")
@@ -146,11 +148,17 @@ class ApiServer:
         if self._listening is None:
             raise EOFError  # the connection has outlived its listener
         scheme, _, secret = head.headers.get("authorization", "").partition(" ")
-        digest = ApiToken.hash_secret(secret.strip())  # the time of a comparison of digests reveals no secret
+        digest = ApiToken.hash_secret(secret.strip() if scheme.lower() == "bearer" else "")
+        find_token = partial(self._find_token, digest, client.host)
+        name, token = find_token()
+        return Caller(f"token {name} from {client.host}", is_read_only=token.is_read_only, check_validity=find_token)
+
+    def _find_token(self, digest: str, host: str) -> tuple[str, ApiToken]:
+        """Return the valid token that has ``digest``, with its name. Raises UserError."""
         for name, token in self._catalog.version.catalog.tokens.items():
-            if token.digest == digest and scheme.lower() == "bearer":
-                return Caller(f"token {name} from {client.host}", is_read_only=token.is_read_only)
-        self._array.command_log.log_refusal("an API request", client.host, "it has no valid token")
+            if token.digest == digest:  # the time of a comparison of digests reveals no secret
+                return name, token
+        self._array.command_log.log_refusal("an API request", host, "it has no valid token")
         raise UserError(
             "the token is missing, wrong or revoked",
             fix="send the header Authorization: Bearer TOKEN, with a token from pairvol token add",
@@ -212,9 +220,12 @@ async def _respond_at_end(client: Client, http: HttpServerStream, running: Runni
 
 
 async def _wait_for_news(client: Client, running: RunningCommand) -> list[Progress]:
-    """Return the command's new progress after at most ``KEEPALIVE_SECONDS``. Raises EOFError if the client has left."""
+    """Return the command's new progress after at most ``KEEPALIVE_SECONDS``. Raises EOFError if the client has left.
+
+    The end of the client's data may be a half-close. It counts only for a read-only command, which nothing else ends.
+    """
     progress = await running.take_progress(KEEPALIVE_SECONDS)
-    if not running.has_ended and (client.writer.is_closing() or client.reader.at_eof()):
+    if not running.has_ended and (client.writer.is_closing() or (running.is_read_only and client.reader.at_eof())):
         raise EOFError
     return progress
 

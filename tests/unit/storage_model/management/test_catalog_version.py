@@ -267,5 +267,15 @@ def test_replacement_that_arrives_through_the_witness_ends_only_the_old_token() 
     base = _with_token(CatalogVersion(), "old", "a")
     replaced = _with_token(base, "new", "b")
     informed = base.commit(base.without_revoked(replaced.make_outline()), "c")
-    assert informed.catalog.tokens == {}
+    assert informed.catalog.tokens["alice"].digest not in map(ApiToken.hash_secret, ("old", "new", ""))
+    assert informed.without_revoked(replaced.make_outline()) == informed.catalog
+    assert replaced.without_revoked(informed.make_outline()) == replaced.catalog
     assert informed.merge(replaced).catalog.tokens == replaced.catalog.tokens
+
+
+def test_removal_of_a_token_wins_over_a_concurrent_replacement() -> None:
+    base = _with_token(CatalogVersion(), "old", "a")
+    removed = _with_token(base, None, "b")
+    replaced = _with_token(base, "new", "c")
+    assert removed.merge(replaced).catalog.tokens == replaced.merge(removed).catalog.tokens == {}
+    assert replaced.without_revoked(removed.make_outline()).tokens == {}

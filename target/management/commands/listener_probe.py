@@ -1,0 +1,41 @@
+"""The check that a new address of a listener is usable, so that a dry run predicts the command's refusal. [IO]"""
+
+import asyncio
+import errno
+import os
+import socket
+from collections.abc import Collection
+
+from storage_model.errors import UserError, fix_for_listening
+from storage_model.options.address import Address, is_wildcard_address
+from target.management.setup.site_directory import check_is_local
+
+
+async def probe_listener(option: str, address: Address, replaced: Collection[Address]) -> None:
+    """Raise UserError unless the array can listen at ``address`` once it has closed its listeners at ``replaced``."""
+    await asyncio.to_thread(_probe, option, address, replaced)
+
+
+def _probe(option: str, address: Address, replaced: Collection[Address]) -> None:
+    check_is_local(address.host, option)
+    try:
+        if not any(_overlaps(address, each) for each in replaced):
+            family, _, _, _, resolved = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
+            socket.create_server(resolved, family=family).close()
+    except OSError as error:
+        if error.errno in (errno.EADDRINUSE, errno.EACCES):
+            problem = f"{option} {address}: cannot listen: {os.strerror(error.errno)}"
+            raise UserError(problem, fix=fix_for_listening(error)) from None
+
+
+def _overlaps(one: Address, other: Address) -> bool:
+    """Return True if a listener at one address excludes a listener at the other. Raises OSError."""
+    if one.port != other.port:
+        return False
+    if is_wildcard_address(one.host) or is_wildcard_address(other.host):
+        return True
+    return not _resolve(one).isdisjoint(_resolve(other))
+
+
+def _resolve(address: Address) -> set[object]:
+    return {resolved for *_, resolved in socket.getaddrinfo(*address, type=socket.SOCK_STREAM)}
