@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
+from target.api.client import Unreachable
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
 from tests.support import pausing_array
@@ -88,7 +88,7 @@ async def list_wwids(site: ManagedSite) -> list[str]:
 
 async def kill(site: ManagedSite, command: asyncio.Task[object]) -> None:
     await site.kill()
-    with suppress(SessionError):
+    with suppress(Unreachable):
         await command
 
 
