@@ -94,7 +94,8 @@ class ApiClient:
             async with asyncio.timeout(self.timeout_seconds):
                 return await self.connect()
         except WrongServer as error:
-            raise CannotConnect(str(error), fix="check the url and the fingerprint in the profile") from None
+            fix = "check the profile's url, or copy the section that pairvol token add NAME prints at that site"
+            raise CannotConnect(str(error), fix=fix) from None
         except OSError as error:
             problem = f"cannot connect to {self.label}: {describe_network_error(error)}"
             raise CannotConnect(problem, fix="check that the array is running") from None

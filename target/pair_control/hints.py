@@ -102,6 +102,8 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
         return f"{cause}; {_ISOLATION_ADVICE}; until then, use {status.sites.peer}"
     if refusal is Refusal.NOT_PAIRED and status.flags & StatusFlag.ROLLED_BACK:
         return f"; {describe_lost_record('it was created before', status.peer_name)}"
+    if verb == "verify" and refusal in _NEEDS_RESYNC_SOURCE:  # the pair may resync by itself, with no data discarded
+        return "; verify it when it is in sync; see pairvol health"
     cci_name = name or status.cci_selector
     name, good = name or status.selector, good_side(status)
     is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)

@@ -170,7 +170,9 @@ def format_verify(verify: VolumeVerify) -> str:
 
 
 def _format_verified(result: VerifyResult) -> str:
-    return "\n".join(map(format_verify, result.volumes)) if result.has_waited else ""
+    if result.has_waited:
+        return "\n".join(map(format_verify, result.volumes))
+    return "the verify runs at the primary site, where pairvol job list shows it, and pairvol status -v its result"
 
 
 def _get_verify_status(result: VerifyResult) -> int:

@@ -20,7 +20,7 @@ from target.cli.health_view import format_health, format_status
 from target.cli.live_output import LiveOutput
 from target.cli.progress_view import RateEstimator, format_progress
 from target.cli.scsi_pairs import ScsiPairs
-from target.pair_control.exit_codes import OK
+from target.pair_control.exit_codes import OK, UNREACHABLE
 from target.pair_control.status import report_health, report_status
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ exit status:
   0  healthy
   1  at risk: hosts are served, but redundancy is reduced or a failure is foreseeable
   2  no service: hosts are refused at this site, or a volume is served at neither site
-  3  the array is unreachable
+  3  no report: the array is unreachable, or the command was refused
 """
 _STATUS_EPILOG = """\
 The exit status does not depend on the health; use pairvol health for that. With -v, READ and WRITTEN count since the
@@ -123,6 +123,7 @@ COMMANDS = [
         _run_health,
         _add_health_arguments,
         epilog=_HEALTH_EPILOG,
+        error_status=UNREACHABLE,  # because 2 means NO SERVICE
         run_at_portal=_run_health_at_portal,
         sites=SiteRule.ANY,
     ),

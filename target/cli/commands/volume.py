@@ -73,10 +73,10 @@ example:
 
 _REPLACE_EPILOG = """\
 The replica gets a new backing store, and is copied from the other site. The WWID and the reservations stay, and the old
-file is left as it is. Repeat the command to complete it after a crash.
+file is left as it is. Moving an intact replica needs --force, because the volume has one copy meanwhile.
 
 example:
-  pairvol volume move db --site paris"""
+  pairvol volume move db --site paris --force"""
 
 
 def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:

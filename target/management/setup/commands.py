@@ -76,10 +76,11 @@ class _Site:
         )
         self.is_changed = self.record != self.stored
         if not is_stopped and self.is_changed:
-            fix = (
-                "stop it to change its name or addresses" if self.setup != self.stored.setup else "use pairvol site set"
-            )
-            raise UserError(f"an array is running on {directory.state_dir}", fix=fix)
+            problem = f"an array is running on {directory.state_dir}"
+            if self.setup != self.stored.setup:
+                raise UserError(problem, fix="stop it to change its name or addresses")
+            option = "--store" if self.record.default_store != self.stored.default_store else "--http"
+            raise UserError(f"{problem} with another {option}", fix=f"omit it, or use pairvol site set {option}")
         if self.setup.localize(self.setup.portals[0]) == self.setup.local_link_address:
             port = self.setup.local_link_address.port
             raise UserError(f"iSCSI and the link cannot share port {port}", fix="choose another with --link-port")

@@ -100,6 +100,8 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
             await _remove_local(context, volume, _LocalRemoval(name, request.erase, emptied), dead_hosts)
         elif is_replicated:
             await _unpair(change, name, replicas, Removal((), request.erase, dead_hosts, ended_schedules=emptied))
+        elif request.erase:
+            context.note("nothing was erased; if an earlier removal has kept the data, delete its store by hand")
         if emptied:
             context.note(f"the schedules of {', '.join(emptied)} have ended")
     stores = (RemovedStore(site.facts.name, each.location, request.erase) for site, each in replicas)
@@ -362,9 +364,11 @@ def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
     """Raise UserError unless the replica at ``site`` keeps all data and the WWID when its pair is deleted."""
     _check_managed(site, volume, name)
     if volume.role is PairRole.S_VOL or not volume.is_current:
+        group = volume.settings.group
         raise UserError(
             f"volume {name} at {site.facts.name} is not the primary replica with all data",
-            fix=f"run the command at the other site, or first run pairvol pair takeover {volume.settings.group} here",
+            fix=f"run the command at the other site, or first run pairvol pair swap {group} here (if that site is"
+            f" lost: pairvol pair takeover {group})",
         )
 
 
