@@ -77,7 +77,7 @@ MUTANTS = [
     ),
     Mutant(
         "option-is-ignored",
-        "target/management/commands/volume/remove.py",
+        "target/management/commands/volume/set.py",
         "request.name if request.group is None else request.group",
         "request.name",
         "volume-regroup/healthy/stretched/berlin",

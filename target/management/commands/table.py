@@ -22,6 +22,7 @@ from target.management.commands import (
     witness,
 )
 from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
+from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Intent, Operation, Step
 
@@ -45,6 +46,7 @@ _MODULES = (
     array_pairs,
     pairs,
     remove,
+    volume_set,
     move,
     restore,
     schedules,

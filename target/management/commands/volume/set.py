@@ -1,0 +1,297 @@
+"""The command ``volume set``, which changes the settings of a volume and keeps its data. [IO]
+
+For another mode, it orders a new pair on the same stores. For another group, fence level or read mode, it keeps the
+pair too.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.health.facts import name_volume
+from storage_model.management.catalog import (
+    Mode,
+    Reconfiguration,
+    Removal,
+    VolumeSettings,
+)
+from storage_model.management.plan import Loss, LossKind, Plan
+from storage_model.management.volumes import (
+    VOLUME_SET,
+    VolumeResult,
+    VolumeSetRequest,
+)
+from storage_model.pair.states import PairRole, PairState
+from target.configuration.volumes import check_name
+from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.snapshots import list_space_needs
+from target.management.commands.volume import add
+from target.management.commands.volume.facts import (
+    InspectedSite,
+    VolumeFacts,
+    VolumeRequest,
+    check_is_managed,
+    describe_lost_registration,
+    inspect_sites,
+    list_dead_hosts,
+    list_replicas,
+    open_volume,
+)
+from target.management.commands.volume.grouping import check_rules, choose_local_group, list_schedule_losses
+from target.management.commands.volume.remove import (
+    check_disks,
+    check_is_removable,
+    find_imposed_removal,
+    plan_absent_peer,
+    plan_removal,
+    unpair,
+)
+from target.management.execution.context import Context, handles, step
+from target.management.execution.space import measure_allocation
+
+
+@handles(VOLUME_SET)
+async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
+    """Start or stop replicating a volume, or change its mode, group, fence level or read mode."""
+    name = check_name(request.name, "volume name")
+    if (config := open_volume(context, name).config) is not None:
+        config.check_not_in_vault()
+    is_local = config is not None and not context.reloader.config.is_paired(config)
+    stays_local = is_local and request.mode is None
+    async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL and not stays_local) as change:
+        with suppress(UserError):  # a removal that is stuck is reported below
+            await change.wait_for_removal(name)
+        before = await inspect_sites(change.sites, name)
+        replicas = list_replicas(before)
+        if not (replicas if request.mode is not Mode.LOCAL else before[0].facts.volume):
+            raise UnknownName(
+                f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
+            )
+        volume = replicas[0][1]
+        entry = change.catalog.volumes.get(name) if volume.has_pair else None
+        ordered = volume.settings if entry is None else volume.settings.with_pair_settings(entry.settings)
+        settings = _merge_settings(context, ordered, request)
+        if settings.mode is Mode.LOCAL and not volume.is_paired and _find_reconfiguration(change, name):
+            await _abandon_reconfiguration(change, name)
+        elif settings.mode is Mode.LOCAL and volume.has_pair:
+            await _stop_replicating(change, before, name, settings)
+        elif settings.mode is Mode.LOCAL and settings != volume.settings:
+            await _regroup_local(change, replicas[0], name, settings)
+        elif volume.has_pair and settings.mode is not volume.settings.mode:
+            await _replicate_again(change, before, name, settings)
+        elif volume.has_pair and not settings == ordered == volume.settings:
+            await _change_settings(change, before, name, settings)
+        elif settings.mode is not Mode.LOCAL and (addition := await add.plan_addition(change, before, name, settings)):
+            await context.present(addition.plan)
+            await add.replicate(change, name, addition)
+        else:
+            await context.present(Plan())
+        sites = change.sites[:1] if settings.mode is Mode.LOCAL else change.sites
+        result = add.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
+    return result if settings.mode is Mode.LOCAL else await add.wait_until_protected(context, result)
+
+
+def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
+    mode = request.mode or settings.mode
+    add.check_fence(request.fence, mode)
+    add.check_reads(request.reads, mode)
+    settings = replace(settings, reads=(request.reads or settings.reads) if mode is Mode.STRETCHED else "confirmed")
+    if mode is Mode.LOCAL:
+        default = choose_local_group(context.array.volumes.groups, request.name, settings)
+        group = default if request.group is None else check_name(request.group, "--group")
+        return replace(settings, mode=mode, group=group, fence="never")
+    group = check_name(settings.group or request.name if request.group is None else request.group, "--group")
+    merged = replace(settings, mode=mode, group=group)
+    default = settings.fence if mode is settings.mode else add.choose_default_fence(context.reloader.config, merged)
+    return replace(merged, fence=request.fence or default)
+
+
+def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
+    """Raise UserError unless the replica at ``site`` keeps all data and the WWID when its pair is deleted."""
+    check_is_removable(site, volume, name)
+    if volume.role is PairRole.S_VOL or not volume.is_current:
+        group = volume.settings.group
+        raise UserError(
+            f"volume {name} at {site.facts.name} is not the primary replica with all data",
+            fix=f"run the command at the other site, or first run pairvol pair swap {group} here (if that site is"
+            f" lost: pairvol pair takeover {group})",
+        )
+
+
+async def _regroup_local(
+    change: CatalogChange, replica: tuple[InspectedSite, VolumeFacts], name: str, settings: VolumeSettings
+) -> None:
+    """Move a local volume to another group, in one write of the site record. Its hosts notice nothing."""
+    context = change.context
+    site, volume = replica
+    check_is_managed(site, volume, name, "set its key group there, and run pairvol config reload")
+    check_rules(context, [site], name, settings)
+    losses = list_schedule_losses(context, name, volume.settings.group, settings.group)
+    plan = Plan((f"put volume {name} into group {settings.group}",), tuple(losses))
+    await context.present(plan + add.plan_inherited_backups(context, name, [site], settings.group))
+    with context.job.protected():
+        await open_volume(context, name).set_group(settings.group)
+
+
+def _find_reconfiguration(change: CatalogChange, name: str) -> Reconfiguration | None:
+    entry = change.catalog.volumes.get(name)
+    return entry.removal if entry is not None and isinstance(entry.removal, Reconfiguration) else None
+
+
+async def _abandon_reconfiguration(change: CatalogChange, name: str) -> None:
+    """Serve the volume as a local one, although an interrupted command has ordered a new pair for it."""
+    context = change.context
+    serial = context.array.config.serial
+    order = _find_reconfiguration(change, name)
+    assert order is not None
+    losses = [Loss(LossKind.REDUNDANCY, f"volume {name} is not replicated again, and each site keeps its own")]
+    if order.hidden_at == serial:
+        text = f"volume {name} at {context.site} has a new WWID, and lacks all writes since its pair was deleted"
+        losses.append(Loss(LossKind.DATA, text))
+    await context.present(Plan((f"make volume {name} a local volume at {context.site}",), tuple(losses)))
+    entry = replace(change.catalog.volumes[name], removal=Removal(order.kept_at, dead_hosts=order.dead_hosts))
+    await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+    await open_volume(context, name).set_pending(None)
+
+
+async def _stop_replicating(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> None:
+    replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
+    (here, own), *others = replicas
+    _check_source(here, own, name)
+    check_rules(change.context, [here], name, settings)
+    if (earlier := find_imposed_removal(change.context, name)) is not None and earlier.is_kept_alone:
+        raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairvol health")
+    control = open_volume(change.context, name).control
+    if change.absent_site and control is not None and control.replica.is_failover_ready:
+        raise UserError(
+            f"{change.absent_site} is not connected and may still take over volume {name}, so nothing was changed",
+            fix="repeat the command when the tiebreak is decided; see pairvol health",
+        )
+    await check_disks(replicas, name)
+    dead_hosts = list_dead_hosts(sites, name, replicas)
+    losses = (
+        Loss(LossKind.REDUNDANCY, f"volume {name} exists only at {here.facts.name}"),
+        *list_schedule_losses(change.context, name, own.settings.group, settings.group),
+        *add.plan_inherited_backups(change.context, name, [here], settings.group).losses,
+        *(describe_lost_registration(name, host) for host in dead_hosts),
+    )
+    plan = Plan((f"make volume {name} a local volume at {here.facts.name}",), losses)
+    for site, volume in others:
+        check_is_removable(site, volume, name)
+        plan += await plan_removal(site, volume, name)
+    await change.context.present(plan + plan_absent_peer(change, name))
+    kept_at = (here.facts.serial,)
+    removal = Removal(kept_at, dead_hosts=dead_hosts, source=here.facts.serial, group=settings.group)
+    await unpair(change, name, replicas, removal)
+
+
+@step("volume.plan-overwriting", is_read_only=True)
+async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
+    """Return the space in which the volume's snapshots preserve its data while a copy overwrites all of it."""
+    volume, records = (
+        context.array.volumes.require(request.name),
+        context.array.snapshots.list_records(volume=request.name),
+    )
+    if not any(each.is_usable and not each.kind.is_temporary for each in records):
+        return Plan()
+    await volume.check_responds()
+    file = volume.backend.regular_file
+    data_bytes = volume.size_bytes if file is None else await measure_allocation(file)
+    return Plan(space=await list_space_needs(context, {volume.name: data_bytes}))
+
+
+def _list_paired(sites: Sequence[InspectedSite], name: str) -> list[tuple[InspectedSite, VolumeFacts]]:
+    """Return both replicas, the P-VOL first. Raises UserError unless they are paired, and commands may change them."""
+    replicas = sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL)
+    if len(replicas) < 2 or not all(volume.is_paired for _, volume in replicas):
+        raise UserError(f"volume {name} is not paired at both sites", fix="see pairvol health")
+    for site, volume in replicas:
+        check_is_removable(site, volume, name)
+    return replicas
+
+
+def _plan_group(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> tuple[Loss, ...]:
+    """Return what a replicated volume loses in the group of ``settings``. Raises UserError if it cannot be there."""
+    context = change.context
+    replicas = _list_paired(sites, name)
+    source, p_vol = replicas[0]
+    check_rules(context, sites, name, settings)
+    if settings.group == p_vol.settings.group and settings.mode is p_vol.settings.mode:
+        return ()
+    add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
+    return (
+        *list_schedule_losses(context, name, p_vol.settings.group, settings.group),
+        *add.plan_inherited_backups(context, name, sites, settings.group).losses,
+        *(
+            Loss(LossKind.SNAPSHOTS, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
+            for site, volume in replicas
+            for each in (volume.group_snapshots if settings.group != volume.settings.group else ())
+        ),
+    )
+
+
+async def _change_settings(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> None:
+    """Give the pair another group, fence level or read mode. It keeps mirroring, and both sites keep serving hosts."""
+    context = change.context
+    replicas = _list_paired(sites, name)
+    in_force = replicas[0][1].settings
+    control = open_volume(context, name).control
+    if (before := change.catalog.volumes.get(name)) is None or before.removal is not None or control is None:
+        raise UserError(f"an earlier command is removing the pair of {name}", fix="see pairvol health")
+    if control.replica.state is not PairState.PAIR and settings != in_force:
+        raise UserError(
+            f"volume {name} is {control.replica.state.label}, and its settings can change only while it is in sync",
+            fix="repeat the command when it is; see pairvol health",
+        )
+    if not control.settings.can_enter(settings.group):
+        raise UserError(
+            f"group {settings.group} is not ready to fail over, so volume {name} would lose its protection there",
+            fix="repeat the command when all volumes of the group are in sync; see pairvol health",
+        )
+    await check_disks(replicas, name)
+    action = f"give volume {name} group {settings.group}, fence level {settings.fence} and {settings.reads} reads"
+    await context.present(Plan((action,), _plan_group(change, sites, name, settings)))
+    entry = replace(before, settings=before.settings.with_pair_settings(settings))
+    try:
+        await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+    except Unfinished:
+        raise
+    except UserError:  # a site has refused the settings, so they have not come into force
+        with suppress(UserError):
+            await change.commit(lambda catalog: catalog.with_volume(name, before), name_volume(name))
+        raise
+
+
+async def _replicate_again(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
+) -> None:
+    """Replace the pair by one of another mode. The P-VOL serves its hosts throughout."""
+    context = change.context
+    replicas = _list_paired(sites, name)
+    (source, p_vol), (target, s_vol) = replicas
+    _check_source(source, p_vol, name)
+    await check_disks(replicas, name)
+    group_losses = _plan_group(change, sites, name, settings)
+    dead_hosts = list_dead_hosts(sites, name, replicas)
+    copy = f"the replica of {name} at {target.facts.name}"
+    duration = "for a moment" if settings.mode is Mode.STRETCHED else "as long as that is the passive one"
+    losses = (
+        Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
+        *group_losses,
+        *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
+        *(describe_lost_registration(name, host) for host in dead_hosts),
+    )
+    plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses)
+    await context.present(plan + await target.site.run(plan_overwriting, VolumeRequest(name)))
+    kept_at = source.facts.serial, target.facts.serial
+    order = Reconfiguration(
+        kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial, source=source.facts.serial, settings=settings
+    )
+    await unpair(change, name, replicas, order)
