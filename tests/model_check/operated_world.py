@@ -131,6 +131,15 @@ class _OperatedLiveness(LivenessChecker):
     def _is_serving(self, state: State, site: int) -> bool:
         return all(self._world.stretched_view(state, site).serves)
 
+    def check_takeover(self, state: State, lasting: LastingFaults, invariant: str = "S3") -> None:
+        """In a scope with several groups, each may continue at another array, because the model claims them apart."""
+        if self._world.scope.change is None:
+            super().check_takeover(state, lasting, invariant)
+        elif (end := self._new_end(state, lasting)) is not None:
+            alive = [self._world.stretched_view(end, site).serves for site in (0, 1) if site != lasting.dead]
+            if not all(map(any, zip(*alive, strict=True))):
+                raise InvariantViolated(f"{invariant}: no array takes over one of the pairs: {self._words(end)}")
+
     def check_force_is_published(self, state: State) -> None:
         """Raise ``InvariantViolated`` unless the witness ends a split brain while the link stays down."""
         end = self._new_end(state, LastingFaults(cut=True))

@@ -1,4 +1,4 @@
-"""The array and the system model for a stretched pair whose group or read mode an operator changes."""
+"""The array and the system model for a stretched pair that an operator moves to another consistency group."""
 
 from asyncio import Lock
 from collections.abc import Iterator
@@ -61,7 +61,7 @@ class ReconfiguredArray(OperatedArray):
         identity = super().identity(name, lun, fence)
         if lun or self._settings is None:
             return identity
-        return replace(identity, group=self._settings.group, uses_leases=self._settings.uses_leases)
+        return replace(identity, group=self._settings.group)
 
     def watch(self, group: PairGroup) -> None:
         enable_failover(group, _GroupWitness(self, group), self.heartbeats, self.pass_time, self.can_save)

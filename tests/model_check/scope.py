@@ -192,9 +192,8 @@ class Scope:
             epochs = [replace(each, wwid=volume_id(lun, 0)) for lun, each in enumerate(epochs)]
         if self.change is not None:
             groups = [GROUP if lun < self.grouped else name for lun, name in enumerate(PAIRS)]
-            uses_leases = bool(self.budget.pings) and not self.change.uses_leases
             epochs = [
-                replace(each, arbiter=f"first-{group}", settings=PairSettings(group, uses_leases=uses_leases))
+                replace(each, arbiter=f"first-{group}", settings=PairSettings(group))
                 for group, each in zip(groups, epochs, strict=False)
             ]
         first, *others = (DiskImage(replace(record, committed=each)) for each in epochs)
@@ -435,10 +434,6 @@ _OPERATED = (
               commands=("write at B",), change=PairSettings("new")),
     _operated("regroup-join", "a pair moves to the group of another, and the link breaks", Budget(changes=1, cuts=1),
               22, pairs=2, change=PairSettings(PAIRS[1]), outlooks=16),
-    _operated("reads-to-lease", "a pair starts to use leases, and the link breaks", Budget(changes=1, pings=2, cuts=1),
-              22, change=PairSettings(PAIRS[0], uses_leases=True)),
-    _operated("reads-from-lease", "a pair stops using leases, and the link breaks", Budget(changes=1, pings=2, cuts=1),
-              22, change=PairSettings(PAIRS[0])),
 )  # fmt: skip
 
 

@@ -426,6 +426,4 @@ STRETCHED = (
             SCOPES["planned-stop-blind"], lambda: [(PairGroup, "hand_over", _does_nothing)]),
     Mutant("arbiter-moves-along", "a pair takes the arbiter of its old group to the new one", SCOPES["regroup-cut"],
             _arbiter_moves_along),
-    Mutant("prepared-lease-ignored", "an array takes over although its peer may have committed the use of leases",
-            SCOPES["reads-to-lease"], lambda: [(PairRecord, "prepared_settings", None)]),
 )  # fmt: skip

@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
-from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_SECONDS
+from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_SECONDS, HANDSHAKE_TIMEOUT_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.waiting import wait_until
+from target.replication.link.heartbeat import Heartbeat
 from target.scsi.unit.task import ScsiTask
 from tests.support.two_sites.array import BLOCK, Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, reserve, write, write_with_retry
@@ -195,6 +196,18 @@ async def test_stricter_fence_level_applies_while_its_commit_is_in_doubt() -> No
         await pair.until(PairState.PSUE)
         assert pair.b.control.status().fence is FenceLevel.DATA
         assert not await write(pair.a, 1, "unmirrored")
+
+
+async def test_takeover_waits_for_a_lease_whose_commit_is_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Heartbeat, "has_granted_lease", True)
+    async with Stretched() as pair:
+        await pair.mirror()
+        pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
+        _configure([pair.a, pair.b], uses_leases=True)
+        await sleep(HANDSHAKE_TIMEOUT_SECONDS)
+        assert pair.b.replica.settings.uses_leases and pair.a.replica.group.is_partitioned
+        monkeypatch.setattr(Heartbeat, "has_granted_lease", False)
+        await wait_until(lambda: pair.a.replica.is_standalone or pair.b.replica.is_standalone, what="a takeover")
 
 
 async def test_fence_level_of_the_creation_outlasts_a_change_of_group() -> None:
