@@ -426,14 +426,14 @@ _OPERATED = (
               commands=_WRITE_AT_A),
     _operated("bad-saves-swap", "a state directory fails during a planned takeover", Budget(bad_saves=1, swaps=1)),
     _operated("bad-saves-cut", "the link breaks, and a state directory fails", Budget(bad_saves=1, cuts=1), 52),
-    _operated("regroup-cut", "a pair leaves its group, and the link breaks", Budget(changes=1, cuts=1), 26,
+    _operated("regroup-cut", "a pair leaves its group, and the link breaks", Budget(changes=1, cuts=1), 24,
               group=True, change=PairSettings("new"), outlooks=16),
     _operated("regroup-crash", "a pair leaves its group, and an array crashes", Budget(changes=1, crashes=1), 22,
               group=True, change=PairSettings("new"), outlooks=16),
     _operated("regroup-write", "a host at B writes while its pair gets a new group", Budget(changes=1, writes=1),
               commands=("write at B",), change=PairSettings("new")),
     _operated("regroup-join", "a pair moves to the group of another, and the link breaks", Budget(changes=1, cuts=1),
-              22, pairs=2, change=PairSettings(PAIRS[1]), outlooks=16),
+              15, pairs=2, change=PairSettings(PAIRS[1]), outlooks=16),
 )  # fmt: skip
 
 

@@ -18,6 +18,7 @@ from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.growth import Growth
 from target.replication.control.scsi2_reserve import ReserveHolder
+from target.replication.control.settings_change import SettingsChange
 from target.replication.data_path.forwarded_writes import ForwardedWrites
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import PartitionClaims
@@ -117,13 +118,13 @@ def _member_from_the_start(original: Method) -> Method:
     return lambda *arguments: replace(original(*arguments), is_joining=False)
 
 
-def _whole_group_stopped(original: Method) -> Method:
-    async def retire(controls: Any) -> None:
-        for control in controls:
-            await control.group.stop()
-        await original(controls)
+def _whole_group_stopped(original: Callable[[SettingsChange], None]) -> Callable[[SettingsChange], None]:
+    def switch_group(self: SettingsChange) -> None:
+        old = self.group
+        original(self)
+        self._pair.tasks.add(asyncio.create_task(old.stop()))
 
-    return retire
+    return switch_group
 
 
 def _always_verified(original: property) -> property:
@@ -151,7 +152,7 @@ STRETCHED_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "fast-path-ignores-reservation": ((Admission, "admits", _reservation_not_checked),),
     "added-range-not-copied": ((Growth, "_copy_next_extents", _added_range_not_copied),),
     "new-pair-is-member-at-once": ((storage_model.pair.request, "_create_epoch", _member_from_the_start),),
-    "leaving-pair-stops-its-group": ((target.array.reload, "_retire", _whole_group_stopped),),
+    "leaving-pair-stops-its-group": ((SettingsChange, "_switch_group", _whole_group_stopped),),
     "new-witness-not-verified": ((WitnessBinding, "is_verified", _always_verified),),
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""
