@@ -120,13 +120,27 @@ class Changes:
         await asyncio.sleep(self._random.choice((0.0, 0.01, 0.3)) * self._random.random())
 
     async def _set_group(self, group: tuple[str, ...]) -> None:
-        """Delete the pair ``LOG``, move it into or out of the group, and create it again at either array."""
-        await self._repeat(f"{DELETE} {LOG}", until_paired=False)
+        """Move the pair ``LOG`` into or out of the group: in place, or between its deletion and a new creation."""
+        is_in_place = self._sites.features.regroups_in_place
+        if not is_in_place:
+            await self._repeat(f"{DELETE} {LOG}", until_paired=False)
         if LOG not in group:
             self._sites.images.on_group_left(LOG)
         await _edit_files(self._sites, lambda array: setattr(array, "features", replace(array.features, group=group)))
-        await self._repeat(f"{CREATE} {LOG} --overwrite", until_paired=True)
+        if is_in_place:
+            await self._until_regrouped(is_grouped=LOG in group)
+        else:
+            await self._repeat(f"{CREATE} {LOG} --overwrite", until_paired=True)
         self._operator.group = group
+
+    async def _until_regrouped(self, *, is_grouped: bool) -> None:
+        def is_done(array: SimulatedArray) -> bool:
+            record = array.state.records[LOG]
+            settings = record.committed.settings
+            return record.prepared is None and settings is not None and (settings.group != LOG) is is_grouped
+
+        while not all(map(is_done, self._sites.arrays)):  # noqa: ASYNC110 (time is virtual)
+            await asyncio.sleep(_RETRY_SECONDS)
 
     async def _repeat(self, command: str, *, until_paired: bool) -> None:
         def is_done(array: SimulatedArray) -> bool:

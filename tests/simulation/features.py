@@ -65,6 +65,8 @@ class Features:
     change: Change | None = None
     grows_alone: bool = False
     """Whether an array that serves a pair alone enlarges it without the peer, if the change is a growth."""
+    regroups_in_place: bool = False
+    """Whether a pair that joins or leaves the group keeps mirroring, instead of being created again."""
     # The remaining features apply to active/passive pairs only.
     force: float = 0.0
     split_brain: float = 0.0
@@ -97,6 +99,7 @@ def draw_features(seed: int) -> Features:
     features = replace(features, grows_alone=Random(f"growth alone in {seed}").random() < 0.5)
     if features.is_stretched:
         random = Random(f"online reload of {seed}")
+        features = replace(features, regroups_in_place=Random(f"regroup in {seed}").random() < 0.5)
         return add_change(features, random) if random.random() < 0.25 else features
     return replace(features, change=Change.GROWTH) if Random(f"growth in {seed}").random() < 0.1 else features
 
