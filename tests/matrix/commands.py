@@ -309,7 +309,8 @@ INVOCATIONS = [
         _has_setting("mode", "active/active"),
         kinds=frozenset({Kind.REPLICATED, Kind.LOCAL}),
     ),
-    Invocation("volume-regroup", "volume set db --group other", _has_setting("group", "other"), kinds=PAIRED),
+    Invocation("volume-regroup", "volume set db --group other", _has_setting("group", "other"), kinds=_ONE_KIND),
+    Invocation("volume-new-group", "volume set db --group new", _has_setting("group", "new"), kinds=PAIRED),
     Invocation(
         "volume-fence",
         "volume set db --fence status",

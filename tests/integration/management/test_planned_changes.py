@@ -101,12 +101,12 @@ async def test_active_passive_volume_changes_its_settings_only_in_sync(arrays: P
 
 
 @pytest.mark.slow
-async def test_move_of_an_active_active_primary_fails_no_command(arrays: PairOfArrays) -> None:
+async def test_move_of_an_active_active_primary_starts_with_a_planned_swap(arrays: PairOfArrays) -> None:
+    """Unlike a handover, the swap holds the commands of the peer's hosts."""
     a, b = arrays.a, arrays.b
     for name in ("db", "log"):
         await run(a, f"volume add {name} 4M --active-active --group shop")
-    async with failing_no_command([a, b], [0, 1]):
-        for array in (a, b, a):
-            assert (await array.status(0)).role is PairRole.P_VOL
-            await run(a, f"volume move db --site {(await array.status(0)).serial} --force")
-            await until_protected(0, a, b)
+    await run(a, f"volume move db --site {(await a.status(0)).serial} --force")
+    await until_protected(0, a, b)
+    assert [(await b.status(lun)).role for lun in (0, 1)] == [PairRole.P_VOL] * 2
+    assert "planned takeover" in b.log and "handover" not in b.log
