@@ -11,7 +11,7 @@ from typing import Protocol
 
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
+from initiator_shim.pair_client import PairCommandFailed, report_pair_status, send_pair_control
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
@@ -78,7 +78,7 @@ async def withdraw_claim(executor: CommandExecutor, nexus: ITNexus, lun: int, lo
     command = PairControlOut(PairOut.WITHDRAW, parameter_list_length=len(claim))
     try:
         await send_pair_control(executor, lun, command, claim, WITHDRAW_TIMEOUT_SECONDS)
-    except PairRefused as refused:
+    except PairCommandFailed as refused:
         if not (refused.is_unsupported or refused.is_lun_missing):  # in those cases, a retry cannot succeed
             return _withdraw_failed_decision(lost, refused)
     except SessionError as error:
@@ -106,13 +106,13 @@ async def _decide(
                 return Decision(False, epoch, f"the pair changed during arbitration; {_describe_owner(status)}")
             try:
                 await _claim(executor, nexus, lun, status, deadline)
-            except PairRefused as refused:
+            except PairCommandFailed as refused:
                 if attempt or not _has_epoch_moved(refused, nexus, status):
                     cause = refused.describe(status.sites)
                     return Decision(False, epoch, f"{cause}; {_describe_owner(status)}{_refusal_hint(refused, status)}")
             else:
                 return _winning_decision(nexus, status)
-    except PairRefused as refused:
+    except PairCommandFailed as refused:
         if refused.is_unsupported:
             return Decision(True, 0, "the volume does not support pair control", is_arbitrated=False)  # Figure 6
         return Decision(False, epoch, str(refused))
@@ -133,7 +133,7 @@ async def _claim(executor: CommandExecutor, nexus: ITNexus, lun: int, status: Pa
     await send_pair_control(executor, lun, command, claim, _remaining_or_raise(deadline))
 
 
-def _has_epoch_moved(refused: PairRefused, nexus: ITNexus, status: PairStatus) -> bool:
+def _has_epoch_moved(refused: PairCommandFailed, nexus: ITNexus, status: PairStatus) -> bool:
     """Return True if the pair has changed since ``status``. The owner is refused for a pair state in no other case."""
     is_for_state = refused.refusal in (Refusal.COPYING, Refusal.MIRRORING, Refusal.SUSPENDED_BY_ERROR)
     return refused.refusal is Refusal.EPOCH_CHANGED or (is_for_state and status.is_owned_here_by(nexus.initiator_name))
@@ -164,7 +164,7 @@ def _describe_owner(status: PairStatus) -> str:
     return f"{status.owner_label} was the owner"
 
 
-def _refusal_hint(refused: PairRefused, status: PairStatus) -> str:
+def _refusal_hint(refused: PairCommandFailed, status: PairStatus) -> str:
     """Return advice for the log if the array rejected a claim because the pair is in PAIR or PSUE; otherwise "".
 
     In PAIR, no other host can win the quorum volume until it is armed. PSUE can need a takeover instead of a resync.

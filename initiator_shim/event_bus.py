@@ -26,7 +26,7 @@ MAX_QUEUED_EVENTS = 100
 _log = logging.getLogger(__name__)
 
 
-class EventBus:
+class ShimEventBus:
     """The shim's MQTT client. Run :meth:`run` as a task; :meth:`publish` may be called at any time.
 
     Raises UserError if the broker password or certificates cannot be read.

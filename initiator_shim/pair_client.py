@@ -45,7 +45,7 @@ _EXPLANATIONS: dict[int, str] = {
 """The cause and the fix for the standard sense codes of pair control, by ASC/ASCQ."""
 
 
-class PairRefused(SessionError):
+class PairCommandFailed(SessionError):
     """The array failed a pair-control command with a SCSI status other than GOOD.
 
     ``refusal`` is the array's reason, decoded from the sense code. It is None if the code is not a known ``Refusal``.
@@ -126,4 +126,4 @@ async def send_pair_control(
 
 def _raise_unless_good(outcome: ScsiOutcome) -> None:
     if outcome.status != ScsiStatus.GOOD:
-        raise PairRefused(outcome.status, parse_sense(outcome))
+        raise PairCommandFailed(outcome.status, parse_sense(outcome))

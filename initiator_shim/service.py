@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from initiator_shim.arbitration import Decision
 from initiator_shim.config import ShimConfig
 from initiator_shim.control_session import ControlSession
-from initiator_shim.event_bus import EventBus
+from initiator_shim.event_bus import ShimEventBus
 from initiator_shim.initiator.session_errors import LoginRefused, SessionError, access_rule_hint
 from initiator_shim.initiator.transport import discover
-from initiator_shim.pair_client import PairRefused, report_array, report_pair_status
+from initiator_shim.pair_client import PairCommandFailed, report_array, report_pair_status
 from initiator_shim.portal import DecisionListener, ShimPortal
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -43,7 +43,7 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
         return ControlSession(config.array, target_name, name, isid, config.chap)
 
     controls: dict[str, ControlSession] = {}
-    bus = EventBus(config.broker, config.name) if config.broker else None
+    bus = ShimEventBus(config.broker, config.name) if config.broker else None
     served_host = "" if config.token is None else config.token.host
     on_decision = _make_decision_publisher(bus)
     portal = ShimPortal(
@@ -129,7 +129,7 @@ async def _check_can_win(token: ShimToken, control: ControlSession, lun: int) ->
 async def _needs_arbitration(control: ControlSession, lun: int) -> bool:
     try:
         status = await report_pair_status(control, lun, _STATUS_TIMEOUT_SECONDS)
-    except PairRefused:
+    except PairCommandFailed:
         return False
     return StatusFlag.QUORUM in status.flags and not status.is_stretched
 
@@ -152,7 +152,7 @@ def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:
     return UserError(f"the array of this token: {error}", fix=f"check that it is running; {renewal}")
 
 
-def _make_decision_publisher(bus: EventBus | None) -> DecisionListener | None:
+def _make_decision_publisher(bus: ShimEventBus | None) -> DecisionListener | None:
     if bus is None:
         return None
 

@@ -23,7 +23,7 @@ from storage_model.standards.iscsi_text import (
     NOT_UNDERSTOOD,
     RESERVED_VALUES,
     YES,
-    Kind,
+    NegotiationRule,
     format_text,
     negotiate,
     parse_in_range,
@@ -38,7 +38,7 @@ _MAX_EXCHANGES = 32  # guards against a target that never completes the login
 _MAX_TEXT_BYTES = 65536
 
 
-class SessionParameters(FrozenStruct, frozen=True):
+class LoginParameters(FrozenStruct, frozen=True):
     """The parameters to request at login. A ``target_name`` of None selects a discovery session. Lengths are in bytes.
 
     ``chap`` is used if the target asks for CHAP; if it includes a target secret, mutual CHAP is mandatory.
@@ -92,7 +92,7 @@ class InitiatorLogin:
     ``random_bytes`` is for mutual CHAP.
     """
 
-    parameters: SessionParameters
+    parameters: LoginParameters
     cmd_sn: int
     itt: int = 0
     random_bytes: RandomBytes | None = field(default=None, repr=False)
@@ -216,7 +216,7 @@ class InitiatorLogin:
             rule = KEYS.get(key)
             if rule is None:
                 answers[key] = NOT_UNDERSTOOD
-            elif rule.kind is Kind.DECLARATIVE:
+            elif rule.kind is NegotiationRule.DECLARATIVE:
                 self._apply(key, value)
             elif key in self._offered:
                 if value not in RESERVED_VALUES:
@@ -228,7 +228,7 @@ class InitiatorLogin:
     def _resolve_offered_key(self, key: str, value: str) -> str:
         """Return the negotiated value of a key that the initiator offered, given the target's response (§6.2)."""
         offered = self._offered[key]
-        if KEYS[key].kind is Kind.LIST:
+        if KEYS[key].kind is NegotiationRule.LIST:
             if value not in offered.split(","):
                 raise _protocol_error(f"the target chose {key}={value}, but the offer was {offered}")
             return value

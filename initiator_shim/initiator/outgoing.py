@@ -1,7 +1,7 @@
 """The send side of an initiator session: CmdSN and ExpStatSN, digests, and Data-Out sequences."""
 
 from initiator_shim.initiator.login import Encoder, NegotiatedParameters
-from initiator_shim.initiator.task import ScsiTask
+from initiator_shim.initiator.task import InitiatorTask
 from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_codes import NO_LUN, RESERVED_TAG, RejectReason
 from storage_model.standards.iscsi_pdu import (
@@ -69,7 +69,7 @@ class PduSender:
     def send(self, pdu: Pdu) -> None:
         self._buffers += self._encode(pdu, self._header_digest, self._data_digest)
 
-    def send_command(self, task: ScsiTask) -> None:
+    def send_command(self, task: InitiatorTask) -> None:
         """Queue a command and its unsolicited data: immediate data, then Data-Out up to FirstBurstLength (§4.2.5.2)."""
         negotiated = self._negotiated
         length = len(task.data_out)
@@ -83,7 +83,7 @@ class PduSender:
         if unsolicited > immediate:
             self.send_data_out(task, RESERVED_TAG, NO_LUN, immediate, unsolicited)  # LUN is reserved (§11.7.4)
 
-    def send_data_out(self, task: ScsiTask, ttt: int, lun: bytes, start: int, end: int) -> None:
+    def send_data_out(self, task: InitiatorTask, ttt: int, lun: bytes, start: int, end: int) -> None:
         """Queue one sequence of Data-Out PDUs for bytes ``start`` to ``end`` of the task's data."""
         data = memoryview(task.data_out)
         step = self._negotiated.target_max_recv_data_segment_length

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from initiator_shim.initiator.chap import RandomBytes
-from initiator_shim.initiator.login import InitiatorLogin, SessionParameters
+from initiator_shim.initiator.login import InitiatorLogin, LoginParameters
 from initiator_shim.initiator.outgoing import PduSender
 from initiator_shim.initiator.session_errors import CommandRejected, CommandTimeout, SessionError, SessionLost
-from initiator_shim.initiator.task import Completed, Ended, Event, Failed, LoggedIn, ScsiTask
+from initiator_shim.initiator.task import Completed, Ended, Event, Failed, InitiatorTask, LoggedIn
 from storage_model.errors import LocalProtocolError, RemoteProtocolError
 from storage_model.standards.iscsi_codes import NO_LUN, RESERVED_TAG, RejectReason, lun_to_bytes
 from storage_model.standards.iscsi_pdu import (
@@ -99,7 +99,7 @@ class InitiatorSession:
 
     def __init__(
         self,
-        parameters: SessionParameters,
+        parameters: LoginParameters,
         login_deadline: float,
         keepalive: float | None = None,
         random_bytes: RandomBytes | None = None,
@@ -112,8 +112,8 @@ class InitiatorSession:
         self._sender = PduSender(self.negotiated, parameters.encode)
         self._events: list[Event] = []
         self._next_itt = 1
-        self._queued: deque[ScsiTask] = deque()
-        self._tasks: dict[int, ScsiTask] = {}
+        self._queued: deque[InitiatorTask] = deque()
+        self._tasks: dict[int, InitiatorTask] = {}
         self._requests: dict[int, _Request] = {}
         self._abandoned: set[int] = set()  # tasks that timed out and whose ABORT TASK is not answered yet
         self._keepalive = keepalive
@@ -135,7 +135,7 @@ class InitiatorSession:
         if len(self._queued) >= MAX_QUEUED_COMMANDS:
             raise LocalProtocolError("too many commands are queued for the target")
         self._check_open()
-        task = ScsiTask(self._allocate_itt(), lun_to_bytes(lun), bytes(cdb), data_out, data_in_length, deadline)
+        task = InitiatorTask(self._allocate_itt(), lun_to_bytes(lun), bytes(cdb), data_out, data_in_length, deadline)
         self._queued.append(task)
         self._send_queued()
         return task.itt

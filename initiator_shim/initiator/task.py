@@ -57,7 +57,7 @@ Event = LoggedIn | Completed | Failed | Ended
 
 
 @dataclass(slots=True)
-class ScsiTask:
+class InitiatorTask:
     """A queued or in-flight SCSI command. ``deadline`` is in seconds on the caller's clock."""
 
     itt: int

@@ -8,7 +8,7 @@ import os
 from typing import Any
 
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.login import Encoder, NegotiatedParameters, SessionParameters
+from initiator_shim.initiator.login import Encoder, LoginParameters, NegotiatedParameters
 from initiator_shim.initiator.session import InitiatorSession
 from initiator_shim.initiator.session_errors import (
     ConnectionFailed,
@@ -70,14 +70,14 @@ class IscsiSession:
         if target_name is None:
             target_name = await _discover_single_target(host, port, initiator_name, timeout, chap)
         digest = "CRC32C" if digests else "None,CRC32C"
-        parameters = SessionParameters(
+        parameters = LoginParameters(
             initiator_name, isid, target_name, header_digest=digest, data_digest=digest, chap=chap, encode=encode
         )
         return await cls.open(host, port, parameters, timeout, keepalive)
 
     @classmethod
     async def open(
-        cls, host: str, port: int, parameters: SessionParameters, timeout: float, keepalive: float | None = None
+        cls, host: str, port: int, parameters: LoginParameters, timeout: float, keepalive: float | None = None
     ) -> "IscsiSession":
         """Connect and log in, following login redirects (RFC 7143 §11.13.5, class 1)."""
         deadline = asyncio.get_running_loop().time() + timeout
@@ -282,7 +282,7 @@ async def discover(
     chap: ChapCredentials | None = None,
 ) -> list[tuple[str, list[str]]]:
     """Run SendTargets=All and return each target's name and ``host:port,tpgt`` addresses (RFC 7143 appendix C)."""
-    parameters = SessionParameters(initiator_name, DEFAULT_ISID, chap=chap)
+    parameters = LoginParameters(initiator_name, DEFAULT_ISID, chap=chap)
     session = await IscsiSession.open(host, port, parameters, timeout)
     try:
         pairs = await session.text({"SendTargets": "All"}, timeout)

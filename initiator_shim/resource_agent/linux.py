@@ -9,7 +9,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from initiator_shim.resource_agent.ownership import Conflict, DataVolume, DiskError
+from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved
 from storage_model.standards.scsi_sense_codes import SenseKey, format_sense
 from storage_model.standards.scsi_task import ScsiStatus
 
@@ -80,7 +80,7 @@ class LinuxDisk:
             if header.status != ScsiStatus.CHECK_CONDITION or _parse_sense(sense.raw)[0] != SenseKey.UNIT_ATTENTION:
                 break
         if header.status == ScsiStatus.RESERVATION_CONFLICT:
-            raise Conflict(f"RESERVATION CONFLICT at {self.path}")
+            raise DiskReserved(f"RESERVATION CONFLICT at {self.path}")
         if header.status == ScsiStatus.CHECK_CONDITION:
             raise DiskError(f"{format_sense(*_parse_sense(sense.raw))} at {self.path}; see pairvol health")
         if header.status != ScsiStatus.GOOD:

@@ -48,7 +48,7 @@ class DiskError(Exception):
     """A command has failed. The message names the disk and the cause."""
 
 
-class Conflict(DiskError):
+class DiskReserved(DiskError):
     """A command has failed with RESERVATION CONFLICT."""
 
 
@@ -56,7 +56,7 @@ class NotOwner(Exception):
     """This node must not use the data volumes. The message gives the cause."""
 
 
-class Disk(Protocol):
+class DiskPath(Protocol):
     """One path to a logical unit."""
 
     def execute(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> bytes:
@@ -72,11 +72,11 @@ class DataVolume(NamedTuple):
     """The paths of one node to a data volume. The one through the shim leads to the owner's primary."""
 
     name: str
-    shim_path: Disk
-    other_paths: Sequence[Disk]
+    shim_path: DiskPath
+    other_paths: Sequence[DiskPath]
 
 
-def win(quorum: Disk, volumes: Sequence[DataVolume]) -> None:
+def win(quorum: DiskPath, volumes: Sequence[DataVolume]) -> None:
     """Become the owner of the quorum disk, with the primaries of ``volumes``. Raises NotOwner or DiskError.
 
     The RESERVE of an ordinary active/passive volume succeeds at both sites, but moves no primary. The ALUA states
@@ -91,7 +91,7 @@ def win(quorum: Disk, volumes: Sequence[DataVolume]) -> None:
         raise
 
 
-def _reserve_or_challenge(quorum: Disk) -> None:
+def _reserve_or_challenge(quorum: DiskPath) -> None:
     if _reserve(quorum):
         return
     quorum.reset()
@@ -102,7 +102,7 @@ def _reserve_or_challenge(quorum: Disk) -> None:
     raise NotOwner("another node defends the quorum disk, or the sites are disconnected; see pairvol health")
 
 
-def _check_primaries(quorum: Disk, volumes: Sequence[DataVolume]) -> None:
+def _check_primaries(quorum: DiskPath, volumes: Sequence[DataVolume]) -> None:
     if not _is_at_primary(quorum):
         raise NotOwner(
             "lun is not a quorum disk: its RESERVE has left the primary at the other site; see pairvol status"
@@ -115,7 +115,7 @@ def _check_primaries(quorum: Disk, volumes: Sequence[DataVolume]) -> None:
             )
 
 
-def _is_at_primary(path: Disk) -> bool:
+def _is_at_primary(path: DiskPath) -> bool:
     """Return True if the path's target port group is active/optimized (SPC-4 6.37). Raises DiskError."""
     own_group = _read_port_group(path)
     report = path.execute(_REPORT_TARGET_PORT_GROUPS, data_in_length=_REPORT_BYTES)
@@ -128,7 +128,7 @@ def _is_at_primary(path: Disk) -> bool:
     return False
 
 
-def _read_port_group(path: Disk) -> int:
+def _read_port_group(path: DiskPath) -> int:
     """Return the number of the path's target port group, from VPD page 83h (SPC-4 7.8.6.8). Raises DiskError."""
     page = path.execute(_INQUIRY_DEVICE_IDENTIFICATION, data_in_length=_REPORT_BYTES)
     descriptors = page[4 : 4 + int.from_bytes(page[2:4])]
@@ -139,7 +139,7 @@ def _read_port_group(path: Disk) -> int:
     raise DiskError("a disk at the shim's address reports no target port group; check the parameters shim and data")
 
 
-def defend(quorum: Disk) -> None:
+def defend(quorum: DiskPath) -> None:
     """Renew the quorum disk until that has failed for ``RENEWAL_TIMEOUT_SECONDS``, and then raise the last DiskError.
 
     One conflict is not a loss, because the shim also returns one if it cannot reach its array in time.
@@ -155,7 +155,7 @@ def defend(quorum: Disk) -> None:
                 raise
 
 
-def release(quorum: Disk) -> None:
+def release(quorum: DiskPath) -> None:
     """Give up the quorum disk. Raises DiskError.
 
     The node's keys stay. Without a registrant the reservation would end, and nodes fenced earlier could write again.
@@ -163,7 +163,7 @@ def release(quorum: Disk) -> None:
     quorum.execute(_RELEASE_6)
 
 
-def acquire(quorum: Disk, volume: DataVolume, key: int) -> None:
+def acquire(quorum: DiskPath, volume: DataVolume, key: int) -> None:
     """Make the quorum winner the only writer of ``volume``, under a new ``key``. Raises NotOwner or DiskError."""
     _reserve_out(volume.shim_path, _REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
     for path in volume.other_paths:
@@ -173,7 +173,7 @@ def acquire(quorum: Disk, volume: DataVolume, key: int) -> None:
     _reserve_out(volume.shim_path, _RESERVE, key, 0)
 
 
-def fence_others(quorum: Disk, volume: DataVolume, key: int) -> None:
+def fence_others(quorum: DiskPath, volume: DataVolume, key: int) -> None:
     """Remove all registrations but those of ``key``, and abort their commands at both arrays.
 
     Raises NotOwner if ``key`` itself has been removed, and Conflict or another DiskError if a command fails.
@@ -188,15 +188,15 @@ def fence_others(quorum: Disk, volume: DataVolume, key: int) -> None:
         _reserve_out(volume.shim_path, _PREEMPT_AND_ABORT, key, other)
 
 
-def _reserve(quorum: Disk) -> bool:
+def _reserve(quorum: DiskPath) -> bool:
     try:
         quorum.execute(_RESERVE_6)
-    except Conflict:
+    except DiskReserved:
         return False
     return True
 
 
-def _reserve_out(path: Disk, action: int, key: int, action_key: int) -> None:
+def _reserve_out(path: DiskPath, action: int, key: int, action_key: int) -> None:
     parameters = struct.pack(">QQ4xB3x", key, action_key, _APTPL)
     cdb = struct.pack(">BBB2xIx", _PERSISTENT_RESERVE_OUT, action, _WRITE_EXCLUSIVE_ALL_REGISTRANTS, len(parameters))
     path.execute(cdb, parameters)

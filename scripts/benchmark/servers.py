@@ -11,7 +11,7 @@ from scripts.benchmark.programs import Programs, Sample, replicating_qemu, tgt
 from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTES, Load, Row, Volume
 from scripts.benchmark.sites import Sites
 from scripts.harness.configuration import PairSpec
-from target.harness.arrays import Array, Shim
+from target.harness.arrays import ArrayProgram, Shim
 from target.harness.processes import running
 
 
@@ -110,7 +110,11 @@ class Servers:
                 return {volume: await enter(replicating_qemu(directory, *images))}
             case Volume.UNREPLICATED:
                 options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}"
-                return {volume: (await enter(running(build.select(Array(directory, *options, name="array"))))).urls[0]}
+                return {
+                    volume: (await enter(running(build.select(ArrayProgram(directory, *options, name="array"))))).urls[
+                        0
+                    ]
+                }
             case Volume.SHIM:
                 portal = (await self._url(_Server(Volume.UNREPLICATED, build))).split("/")[2]
                 options = "--listen=127.0.0.1:0", f"--array={portal}"

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Self
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
-from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
+from initiator_shim.pair_client import PairCommandFailed, report_pair_status, send_pair_control
 from scripts.benchmark.builds import Build
 from scripts.benchmark.programs import Programs
 from scripts.harness.configuration import PairSpec, section
@@ -75,7 +75,7 @@ class MeasuredArray(SiteArray):
                 return True
 
             for lun in luns:  # an overloaded peer can miss the timeout of the command
-                await wait_until(partial(is_created, lun), what=f"the pair at LUN {lun}", retry_on=(PairRefused,))
+                await wait_until(partial(is_created, lun), what=f"the pair at LUN {lun}", retry_on=(PairCommandFailed,))
 
     async def until(
         self, condition: Callable[[PairStatus], bool], luns: Iterable[int], within: float = TIMEOUT_SECONDS

@@ -13,8 +13,8 @@ from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from storage_model.protocol.management import JsonObject
 from target.faults.proxy import LinkProxy
-from target.harness.arrays import Portal
-from target.harness.processes import Completed, free_port, run_to_end
+from target.harness.arrays import NamedTarget
+from target.harness.processes import ProcessResult, free_port, run_to_end
 from target.harness.site import SiteProcess
 from target.harness.waiting import wait_until
 from target.management.setup import commands
@@ -22,7 +22,7 @@ from target.management.setup import commands
 TIMEOUT_SECONDS = 120.0
 
 
-async def run_module(module: str, *arguments: str, wrapper: Sequence[str] = ()) -> Completed:
+async def run_module(module: str, *arguments: str, wrapper: Sequence[str] = ()) -> ProcessResult:
     """Run a program of this checkout to its end. It is killed if the caller is cancelled."""
     return await run_to_end([*wrapper, sys.executable, "-m", module, *arguments], TIMEOUT_SECONDS)
 
@@ -67,7 +67,7 @@ class ManagedSite(SiteProcess):
         self.settings = await commands.join(self.state, self.options, JoinToken.decode(token), {})
         return self.settings
 
-    async def pairvol(self, verb: str, *arguments: str) -> Completed:
+    async def pairvol(self, verb: str, *arguments: str) -> ProcessResult:
         """Run ``pairvol init`` or ``pairvol join`` with this site's name, address, ports and directory."""
         ports = f"--iscsi-port={self.options.iscsi_port}", f"--link-port={self.options.link_port}"
         own = self.site, f"--address={self.options.host}", *ports, f"--state-dir={self.state}"
@@ -88,9 +88,9 @@ class ManagedSite(SiteProcess):
         return await super().start()
 
     @property
-    def portal(self) -> Portal:
+    def portal(self) -> NamedTarget:
         assert self.options.iscsi_port is not None
-        return Portal((self.options.host, self.options.iscsi_port), self.settings["iqn"])
+        return NamedTarget((self.options.host, self.options.iscsi_port), self.settings["iqn"])
 
 
 class ManagedSites:
@@ -135,7 +135,7 @@ class ManagedSites:
         await self.berlin.until_linked()
         await self.paris.until_linked()
 
-    async def cli(self, site: str, *arguments: str) -> Completed:
+    async def cli(self, site: str, *arguments: str) -> ProcessResult:
         """Run the ``pairvol`` program at ``site``."""
         return await self[site].cli(*arguments)
 

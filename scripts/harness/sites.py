@@ -10,7 +10,7 @@ from initiator_shim.pair_client import report_pair_status
 from scripts.harness.configuration import PairSpec, section
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.faults.proxy import LinkProxy
-from target.harness.arrays import Array, Portal
+from target.harness.arrays import ArrayProgram, NamedTarget
 from target.harness.processes import ROOT, free_port
 from target.harness.waiting import wait_until
 
@@ -20,7 +20,7 @@ OPERATOR = "iqn.2026-11.org.pairvol:operator"
 STATUS_SECONDS = 10.0
 
 
-class SiteArray(Array):
+class SiteArray(ArrayProgram):
     """The array at site ``"a"`` or ``"b"``. The constructor writes its configuration file, ``config``.
 
     A pair's index in ``pairs`` is its LUN. ``listen`` and ``peer`` are the ``host:port`` addresses of the replication
@@ -38,7 +38,7 @@ class SiteArray(Array):
         peer: str,
         witness: str = "",
         *,
-        portal: Portal | None = None,
+        portal: NamedTarget | None = None,
         tag: int | None = None,
         link_keys: Mapping[str, object] | None = None,
         wrapper: Sequence[str] = (),
@@ -47,7 +47,7 @@ class SiteArray(Array):
         super().__init__(directory, "--config", str(self.config), name=f"array-{site}", wrapper=wrapper)
         self.site = site
         self.state = directory / f"state-{site}"
-        self._portal = portal or Portal(("127.0.0.1", free_port()), f"iqn.2026-11.org.pairvol:{site}")
+        self._portal = portal or NamedTarget(("127.0.0.1", free_port()), f"iqn.2026-11.org.pairvol:{site}")
         portals = [f"{self.address[0]}:{self.port}"]
         peer_serial = SERIALS["b" if site == "a" else "a"]
         sections = [
@@ -63,7 +63,7 @@ class SiteArray(Array):
         self.config.write_text("".join(sections))
 
     @property
-    def portal(self) -> Portal:
+    def portal(self) -> NamedTarget:
         return self._portal
 
     async def status(self, lun: int) -> PairStatus:

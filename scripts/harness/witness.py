@@ -15,7 +15,7 @@ from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import Endpoint, StoreUnreachable
+from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import USER
 
 _DATA_DIRECTORY = "witness"
@@ -87,7 +87,7 @@ class WitnessProcess:
         """Wait until a read succeeds. etcd accepts connections before it has elected a leader."""
 
         async def is_serving() -> bool:
-            async with Etcd([Endpoint("127.0.0.1", self.port)]) as store:
+            async with Etcd([WitnessEndpoint("127.0.0.1", self.port)]) as store:
                 return await store.read("probe") is None
 
         await wait_until(is_serving, what="a response from the witness", retry_on=(StoreUnreachable,))

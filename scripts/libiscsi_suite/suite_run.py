@@ -12,7 +12,7 @@ from pathlib import Path
 
 from scripts.libiscsi_suite.kinds import DESTRUCTIVE, SANITIZE, Kind, Run, runs_of
 from scripts.libiscsi_suite.suite_output import Outcome, Result, merge_results, parse_list, parse_output
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import ProcessFailed, die_with_parent
 
 TEST_TIMEOUT_SECONDS = 120.0
@@ -66,7 +66,7 @@ async def _run_on_an_array(tool: Tool, kind: Kind, runs: Sequence[Run], director
     directory.mkdir(parents=True)
     results: dict[str, Result] = {}
     faults: list[str] = []
-    array = Array(directory, *_array_arguments(kind, directory), name=kind.name)
+    array = ArrayProgram(directory, *_array_arguments(kind, directory), name=kind.name)
     try:
         await array.start()
         urls = [url for url in array.urls if url.endswith(f"/{kind.lun}")]

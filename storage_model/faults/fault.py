@@ -62,7 +62,7 @@ def matches_host(host: str, initiator_name: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class ReceivedRequest:
     """One received request, as faults see it. ``ranges`` has the (LBA, block count) of a block command."""
 
     type: RequestType
@@ -85,7 +85,7 @@ class Match:
     lun: int | None = None
     page: tuple[int, int] | None = None
 
-    def includes(self, request: Request) -> bool:
+    def includes(self, request: ReceivedRequest) -> bool:
         return (
             request.type in self.types
             and (self.lun in (None, request.lun) or request.type in WITHOUT_LUN)
@@ -107,7 +107,7 @@ class Match:
 
 
 @dataclass(frozen=True, slots=True)
-class Schedule:
+class FaultSchedule:
     """The selection among the matching requests.
 
     The first ``after`` requests pass. Of the others, each ``every``-th is hit with ``probability``, at most ``times``
@@ -150,7 +150,7 @@ class Fault:
     text: str
     effect: Effect
     match: Match
-    schedule: Schedule
+    schedule: FaultSchedule
     status: int | None = None
     sense: tuple[int, int] | None = None
     seconds: float = 0.0

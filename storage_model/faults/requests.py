@@ -53,8 +53,8 @@ class RequestType(NamedTuple):
 
 _SERVICE_ACTIONS: dict[int, type[IntEnum]] = {
     OperationCode.SANITIZE: Sanitize,
-    OperationCode.PERSISTENT_RESERVE_IN: scsi_cdb.PersistentReserveIn,
-    OperationCode.PERSISTENT_RESERVE_OUT: scsi_cdb.PersistentReserveOut,
+    OperationCode.PERSISTENT_RESERVE_IN: scsi_cdb.PrInAction,
+    OperationCode.PERSISTENT_RESERVE_OUT: scsi_cdb.PrOutAction,
     OperationCode.EXTENDED_COPY: ExtendedCopy,
     OperationCode.RECEIVE_COPY_RESULTS: ReceiveCopyResults,
     OperationCode.SERVICE_ACTION_IN_16: scsi_cdb.ServiceActionIn16,

@@ -16,8 +16,8 @@ from storage_model.faults.fault import (
     MAX_SECONDS,
     Effect,
     Fault,
+    FaultSchedule,
     Match,
-    Schedule,
     matches_host,
 )
 from storage_model.faults.requests import RequestKind, RequestType, normalise_words, select_requests
@@ -113,7 +113,7 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
         raise UserError(f"{key} applies only to the fault kind fail, not to {name}", fix=f"omit {key}")
 
     def build(types: frozenset[RequestType]) -> Fault:
-        return Fault(text, Effect.FAIL if name in ("full", "busy") else Effect(name), Match(types), Schedule())
+        return Fault(text, Effect.FAIL if name in ("full", "busy") else Effect(name), Match(types), FaultSchedule())
 
     match name, value if has_value else None:
         case "fail", None:
@@ -253,7 +253,7 @@ def _narrow(
     return selected & possible
 
 
-def _parse_schedule(fault: Fault, options: Mapping[str, str]) -> Schedule:
+def _parse_schedule(fault: Fault, options: Mapping[str, str]) -> FaultSchedule:
     if "seed" in options and "probability" not in options and fault.effect is not Effect.POWER_CUT:
         raise UserError("seed requires probability, or the fault kind power-cut")
     minimums = {"times": 1, "after": 0, "every": 1, "seed": 0}
@@ -265,7 +265,7 @@ def _parse_schedule(fault: Fault, options: Mapping[str, str]) -> Schedule:
             f"{'duration' if duration == 0 else 'probability'}=0 would never fire", fix="use a larger value"
         )
     after, every = counts.get("after", 0), counts.get("every", 1)
-    return Schedule(counts.get("times"), after, every, duration, probability, counts.get("seed"))
+    return FaultSchedule(counts.get("times"), after, every, duration, probability, counts.get("seed"))
 
 
 def _parse_error(fault: Fault, options: Mapping[str, str]) -> Fault:

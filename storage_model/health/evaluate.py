@@ -8,7 +8,7 @@ from storage_model.health.headline import add_headline, find_start
 from storage_model.health.host_findings import check_hosts
 from storage_model.health.pair_findings import check_pair, check_protection
 from storage_model.health.quorum_findings import check_group_member, check_quorum_disk
-from storage_model.health.report import QUORUM_DISK, Finding, Health, Kind, SiteSummary, VolumeSummary, list_names
+from storage_model.health.report import QUORUM_DISK, Finding, Health, Kind, SiteSummary, VolumeHealth, list_names
 from storage_model.health.schedule_findings import check_missing_backups, check_schedules, summarize_schedules
 from storage_model.health.service_findings import check_disks, check_service
 from storage_model.health.site_findings import (
@@ -128,18 +128,18 @@ def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:
     return replace(summary, certificates=site.certificates, snapshots=site.snapshots)
 
 
-def _summarize_volume(view: VolumeView) -> VolumeSummary:
+def _summarize_volume(view: VolumeView) -> VolumeHealth:
     volume, status = view.volume, view.status
     if volume.backup:
         state = "offline" if volume.service is Service.OFFLINE else "stores recovery points"
-        return VolumeSummary(volume.name, volume.lun, volume.size_bytes, "vault", "", volume.backup, (), state)
+        return VolumeHealth(volume.name, volume.lun, volume.size_bytes, "vault", "", volume.backup, (), state)
     if status is None:
         state = "offline" if volume.service is Service.OFFLINE else "not replicated"
-        return VolumeSummary(
+        return VolumeHealth(
             volume.name, volume.lun, volume.size_bytes, "local", "", volume.group, (volume.service,), state
         )
     kind = "active/active" if status.is_stretched else "active/passive"
-    return VolumeSummary(
+    return VolumeHealth(
         volume.name,
         volume.lun,
         status.size_bytes,

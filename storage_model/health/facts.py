@@ -282,7 +282,7 @@ class CatalogProblem(Message, frozen=True):
     """The condition and the command line of each way to resolve a problem that waits for the operator's decision."""
 
 
-class Rule(StrEnum):
+class InstallationRule(StrEnum):
     """The rules of ``storage_model.management.rules``."""
 
     NAME = "name"
@@ -300,7 +300,7 @@ class Rule(StrEnum):
 class Conflict(Message, frozen=True):
     """A broken ``rule``. ``alternative`` is the advice for a command that is refused because it would break it."""
 
-    rule: Rule
+    rule: InstallationRule
     subject: str
     text: str
     alternative: str

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
-from storage_model.health.report import Finding, Health, Level, VolumeSummary, list_names
+from storage_model.health.report import Finding, Health, Level, VolumeHealth, list_names
 
 
 def add_headline(health: Health) -> Health:
@@ -47,5 +47,5 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
     return add_headline(Health(findings=tuple(findings), sites=health.sites, volumes=volumes, schedules=schedules))
 
 
-def _command_names(volumes: Iterable[VolumeSummary]) -> set[str]:
+def _command_names(volumes: Iterable[VolumeHealth]) -> set[str]:
     return {name for volume in volumes for name in (volume.name, volume.pair, volume.group)}

@@ -159,7 +159,7 @@ class SiteSummary(Message, frozen=True):
     version: str = ""
 
 
-class VolumeSummary(Message, frozen=True):
+class VolumeHealth(Message, frozen=True):
     """One local volume. ``service`` has an entry for each site that has the volume, in the order of the sites."""
 
     name: str
@@ -205,7 +205,7 @@ class Health(Message, frozen=True):
     since: float | None = None
     findings: tuple[Finding, ...] = ()
     sites: tuple[SiteSummary, ...] = ()
-    volumes: tuple[VolumeSummary, ...] = ()
+    volumes: tuple[VolumeHealth, ...] = ()
     schedules: tuple[ScheduleSummary, ...] = ()
 
     def format_headline(self, since: str = "") -> str:

@@ -7,7 +7,7 @@ from storage_model.health.facts import (
     EndpointFacts,
     FileSystemFacts,
     GreetingFacts,
-    Rule,
+    InstallationRule,
     Service,
     SiteFacts,
     name_volume,
@@ -27,7 +27,12 @@ _SERVING = (Service.READ_WRITE, Service.READ_ONLY)
 _REKEY = Fix("If pairvol has generated the certificate", "pairvol site rekey link")
 _ROTATE_WITNESS = Fix("For the built-in witness, on its machine", "pairvol witness token --rotate")
 _RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairvol config reload")
-_RULES_OF_ONE_SITE = (Rule.NAME, Rule.LUN, Rule.PARTLY_REPLICATED, Rule.SCHEDULE_SUBJECT)
+_RULES_OF_ONE_SITE = (
+    InstallationRule.NAME,
+    InstallationRule.LUN,
+    InstallationRule.PARTLY_REPLICATED,
+    InstallationRule.SCHEDULE_SUBJECT,
+)
 
 
 def check_site(site: SiteFacts) -> Iterator[Finding]:
@@ -63,7 +68,7 @@ def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     for conflict in dict.fromkeys((*local.conflicts, *remote)):
         fixes = tuple(Fix(*choice) for choice in conflict.choices)
         effect = "no snapshot or recovery point of it expires meanwhile" if conflict.held else ""
-        if conflict.rule is Rule.OVERRIDDEN:
+        if conflict.rule is InstallationRule.OVERRIDDEN:
             text = "both sites changed it while disconnected"
             detail = "; ".join(filter(None, (f"overridden: {conflict.text}", effect)))
             yield Finding(Kind.OVERRIDDEN, conflict.subject, text, detail, fixes=fixes)

@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from storage_model.formats import Message
 from storage_model.health.facts import QuorumHost
-from storage_model.health.report import VolumeSummary
+from storage_model.health.report import VolumeHealth
 from storage_model.management.command import CommandSpec, Request
 from storage_model.pair.states import Side
 
@@ -72,7 +72,7 @@ class WaitRequest(PairsRequest, frozen=True):
 class PairResult(Message, frozen=True):
     """The selected volumes after the command. ``problem`` says why they have not reached its goal, or is ""."""
 
-    volumes: tuple[VolumeSummary, ...]
+    volumes: tuple[VolumeHealth, ...]
     problem: str = ""
 
 
@@ -89,7 +89,7 @@ class ThrottleResult(Message, frozen=True):
     name: str
     bytes_per_second: int
     only_site: str | None
-    volumes: tuple[VolumeSummary, ...]
+    volumes: tuple[VolumeHealth, ...]
 
 
 class VerifyRequest(PairsRequest, frozen=True):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from storage_model.errors import UserError
 from storage_model.formats import Message, Unsigned
-from storage_model.health.facts import Conflict, Rule
+from storage_model.health.facts import Conflict, InstallationRule
 from storage_model.health.report import list_names
 from storage_model.management.catalog import BACKUP, SCHEDULE, Catalog, Mode, Schedule, name_entry
 from storage_model.management.groups import Group, Groups, Member
@@ -21,13 +21,13 @@ MAX_ACCESS_RULES = 1024
 MAX_SCHEDULES = 1024
 """The limit for the snapshot schedules, and that for the backups."""
 
-_TRANSITIONAL = (Rule.PARTLY_REPLICATED, Rule.SCHEDULE_SUBJECT, Rule.OVERRIDDEN)
+_TRANSITIONAL = (InstallationRule.PARTLY_REPLICATED, InstallationRule.SCHEDULE_SUBJECT, InstallationRule.OVERRIDDEN)
 """The rules that a command may break, because the operator needs several commands to reach a valid state."""
 
 _Choice = tuple[str, str]
 
 
-class Inventory(Message, frozen=True):
+class SiteInventory(Message, frozen=True):
     """The part of the configuration that only the site ``name`` knows, and the replicas that it has now."""
 
     name: str
@@ -38,12 +38,12 @@ class Inventory(Message, frozen=True):
     written_rule_count: Unsigned = 0
     """The number of access rules that are not for a host of the catalog."""
 
-    def with_member(self, member: Member) -> "Inventory":
+    def with_member(self, member: Member) -> "SiteInventory":
         """Add a volume, or replace the one with its name."""
         return replace(self, members=(*(each for each in self.members if each.volume != member.volume), member))
 
 
-def find_conflicts(catalog: Catalog, site: Inventory) -> tuple[Conflict, ...]:
+def find_conflicts(catalog: Catalog, site: SiteInventory) -> tuple[Conflict, ...]:
     """Return the rules that ``site`` breaks once it has applied ``catalog``, and the values that merges overrode."""
     own = {each.volume: each for each in site.members}
     ordered = [Member.of(name, entry.settings) for name, entry in catalog.volumes.items() if entry.removal is None]
@@ -60,7 +60,7 @@ def find_conflicts(catalog: Catalog, site: Inventory) -> tuple[Conflict, ...]:
     )
 
 
-def check_change(before: Catalog, site_before: Inventory, after: Catalog, site_after: Inventory) -> None:
+def check_change(before: Catalog, site_before: SiteInventory, after: Catalog, site_after: SiteInventory) -> None:
     """Raise UserError if a change breaks a rule. A conflict that exists already does not prevent other changes."""
     known = {(each.rule, each.subject) for each in find_conflicts(before, site_before)}
     for conflict in find_conflicts(after, site_after):
@@ -76,7 +76,7 @@ def list_held(conflicts: Iterable[Conflict]) -> set[str]:
 # Volumes and groups
 
 
-def _is_namesake(catalog: Catalog, site: Inventory, own: Member | None) -> bool:
+def _is_namesake(catalog: Catalog, site: SiteInventory, own: Member | None) -> bool:
     """Return True for a local volume with the name of a replicated one, of which it is not to become a replica."""
     return own is not None and own.mode is Mode.LOCAL and site.serial not in catalog.volumes[own.volume].adopted_at
 
@@ -86,7 +86,7 @@ def _hold_both(name: str) -> tuple[str, ...]:
     return name_entry(SCHEDULE, name), name_entry(BACKUP, name)
 
 
-def _suggest_removal(site: Inventory, member: Member) -> _Choice:
+def _suggest_removal(site: SiteInventory, member: Member) -> _Choice:
     """Return the way to free the name and the LUN of a volume at ``site``, without deleting its data."""
     name = member.volume
     if member.mode is not Mode.LOCAL:
@@ -96,31 +96,33 @@ def _suggest_removal(site: Inventory, member: Member) -> _Choice:
     return condition, f"pairvol volume remove {name} --force"
 
 
-def _report_namesake(site: Inventory, replicated: Member) -> Conflict:
+def _report_namesake(site: SiteInventory, replicated: Member) -> Conflict:
     name = replicated.volume
     text = f"{name} is the name of a replicated volume, and of a local one at {site.name}"
     choices = _suggest_removal(site, Member(name, 0)), _suggest_removal(site, replicated)
-    return Conflict(Rule.NAME, name, text, "choose another name", choices, _hold_both(name))
+    return Conflict(InstallationRule.NAME, name, text, "choose another name", choices, _hold_both(name))
 
 
-def _check_pair_names(site: Inventory, ordered: Iterable[Member]) -> Iterator[Conflict]:
+def _check_pair_names(site: SiteInventory, ordered: Iterable[Member]) -> Iterator[Conflict]:
     volumes = {each.pair: each.volume for each in site.members}
     for member in ordered:
         if (volume := volumes.get(member.pair, member.volume)) != member.volume:
             text = f"volume {volume} at {site.name} has a pair named {member.pair}"
-            yield Conflict(Rule.NAME, member.pair, text, "choose another name", (_suggest_removal(site, member),))
+            yield Conflict(
+                InstallationRule.NAME, member.pair, text, "choose another name", (_suggest_removal(site, member),)
+            )
 
 
-def _check_luns(site: Inventory, groups: Groups) -> Iterator[Conflict]:
+def _check_luns(site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
     owners: dict[int, Member] = {}
     for member in groups.members.values():
         if (owner := owners.setdefault(member.lun, member)) is not member:
             text = f"LUN {member.lun} at {site.name} belongs to both {owner.volume} and {member.volume}"
             choices = _suggest_removal(site, owner), _suggest_removal(site, member)
-            yield Conflict(Rule.LUN, member.volume, text, "choose another --lun", choices)
+            yield Conflict(InstallationRule.LUN, member.volume, text, "choose another --lun", choices)
 
 
-def _check_group(site: Inventory, groups: Groups, group: Group) -> Iterator[Conflict]:
+def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[Conflict]:
     name = group.name
     if (namesake := groups.find_member(name)) is not None and namesake not in group.members:
         text = f"{name} is the name of a group, and of a volume outside that group at {site.name}"
@@ -128,31 +130,37 @@ def _check_group(site: Inventory, groups: Groups, group: Group) -> Iterator[Conf
         choices = [(f"To rename the group, run at {site.name}", moves)]
         if namesake.mode is Mode.LOCAL:
             choices.append(_suggest_removal(site, namesake))
-        yield Conflict(Rule.NAME, name, text, "choose another name or --group", tuple(choices), _hold_both(name))
+        yield Conflict(
+            InstallationRule.NAME, name, text, "choose another name or --group", tuple(choices), _hold_both(name)
+        )
     replicated = [each for each in group.members if each.mode is not Mode.LOCAL]
     if len(replicated) > MAX_GROUP_PAIRS:
         text = f"group {name} has more than {MAX_GROUP_PAIRS} replicated volumes"
-        yield Conflict(Rule.LIMIT, name, text, "choose another --group", (_suggest_leaving(site, replicated[-1]),))
+        yield Conflict(
+            InstallationRule.LIMIT, name, text, "choose another --group", (_suggest_leaving(site, replicated[-1]),)
+        )
     if {Mode.REPLICATED, Mode.STRETCHED} <= group.modes:
         text = f"group {name} cannot have both active/active and active/passive volumes"
         others = tuple(_suggest_leaving(site, each) for each in replicated if each.mode is not replicated[0].mode)
-        yield Conflict(Rule.GROUP_MODE, name, text, "use the mode of the group, or another --group", others)
+        yield Conflict(InstallationRule.GROUP_MODE, name, text, "use the mode of the group, or another --group", others)
     elif replicated and Mode.LOCAL in group.modes:
         yield _report_partly_replicated(site, group, replicated[0].mode)
 
 
-def _suggest_leaving(site: Inventory, member: Member) -> _Choice:
+def _suggest_leaving(site: SiteInventory, member: Member) -> _Choice:
     condition = f"To take {member.volume} out of the group, run at {site.name}"
     return condition, f"pairvol volume set {member.volume} --group NEW_GROUP"
 
 
-def _report_partly_replicated(site: Inventory, group: Group, mode: Mode) -> Conflict:
+def _report_partly_replicated(site: SiteInventory, group: Group, mode: Mode) -> Conflict:
     local = [each for each in group.members if each.mode is Mode.LOCAL]
     names = list_names([each.volume for each in local])
     text = f"group {group.name} is only partly replicated, so a failover would leave {names} at {site.name}"
     commands = " && ".join(f"pairvol volume set {each.volume} {mode.option}" for each in local)
     replication = f"To replicate the rest, run at {site.name}", commands
-    return Conflict(Rule.PARTLY_REPLICATED, group.name, text, "", (replication, _suggest_leaving(site, local[0])))
+    return Conflict(
+        InstallationRule.PARTLY_REPLICATED, group.name, text, "", (replication, _suggest_leaving(site, local[0]))
+    )
 
 
 # Schedules and backups
@@ -177,26 +185,30 @@ def _list_kinds(catalog: Catalog) -> tuple[_Kind, _Kind]:
     )
 
 
-def _check_schedules(catalog: Catalog, site: Inventory, groups: Groups, kind: _Kind) -> Iterator[Conflict]:
+def _check_schedules(catalog: Catalog, site: SiteInventory, groups: Groups, kind: _Kind) -> Iterator[Conflict]:
     if len(kind.schedules) > MAX_SCHEDULES:
         text = f"there can be at most {MAX_SCHEDULES} {kind.name}s"
-        yield Conflict(Rule.LIMIT, f"{kind.name}s", text, "put volumes into groups", (kind.suggest_end("NAME"),))
+        yield Conflict(
+            InstallationRule.LIMIT, f"{kind.name}s", text, "put volumes into groups", (kind.suggest_end("NAME"),)
+        )
     leaving = {each for name, entry in catalog.volumes.items() for each in (name, entry.settings.group)}
     selected = {name: _select_scheduled(site, groups, name, each) for name, each in kind.schedules.items()}
     for name, members in selected.items():
         if not (members or name in leaving or kind.schedules[name].site == site.peer_serial):
             text = f"{name} has a {kind.name}, but {site.name} has no such volume or group"
-            yield Conflict(Rule.SCHEDULE_SUBJECT, name, text, "", (kind.suggest_end(name),))
+            yield Conflict(InstallationRule.SCHEDULE_SUBJECT, name, text, "", (kind.suggest_end(name),))
         elif members and (group := members[0].group) != name and members[0] in selected.get(group, ()):
             text = f"the {kind.name} of {group} includes volume {name}, which cannot have one of its own too"
             # The recovery points of the two names are separate, so both backups continue.
             held = (name_entry(SCHEDULE, name), name_entry(SCHEDULE, group)) if kind.name == SCHEDULE else ()
             choices = kind.suggest_end(name), kind.suggest_end(group)
             alternative = f"first run pairvol {kind.end.format(name)}, or the same for {group}"
-            yield Conflict(Rule.SCHEDULE_OVERLAP, f"{kind.name} of {name}", text, alternative, choices, held)
+            yield Conflict(
+                InstallationRule.SCHEDULE_OVERLAP, f"{kind.name} of {name}", text, alternative, choices, held
+            )
 
 
-def _select_scheduled(site: Inventory, groups: Groups, name: str, schedule: Schedule) -> tuple[Member, ...]:
+def _select_scheduled(site: SiteInventory, groups: Groups, name: str, schedule: Schedule) -> tuple[Member, ...]:
     """Return the volumes of a schedule at ``site``. One that the peer has added never selects only local volumes."""
     members = groups.select(name)
     return () if schedule.site == site.peer_serial and not any(each.pair for each in members) else members
@@ -205,23 +217,25 @@ def _select_scheduled(site: Inventory, groups: Groups, name: str, schedule: Sche
 # Hosts
 
 
-def _check_hosts(catalog: Catalog, site: Inventory) -> Iterator[Conflict]:
+def _check_hosts(catalog: Catalog, site: SiteInventory) -> Iterator[Conflict]:
     if len(catalog.hosts) + site.written_rule_count > MAX_ACCESS_RULES:
         text = f"a site can have at most {MAX_ACCESS_RULES} access rules"
         choice = "For each host too many", "pairvol host remove IQN"
-        yield Conflict(Rule.LIMIT, "hosts", text, "remove a host first", (choice,))
+        yield Conflict(InstallationRule.LIMIT, "hosts", text, "remove a host first", (choice,))
     mutual_secrets = {host.mutual.secret for host in catalog.hosts.values() if host.mutual}
     for name, host in catalog.hosts.items():
         if host.chap and host.chap.secret in mutual_secrets:
             text = f"the CHAP secret of {name} cannot also be a mutual CHAP secret"  # RFC 7143 §9.2.1
             choice = "To replace it, and then configure the host", f"pairvol host set {name} --new-secret --force"
-            yield Conflict(Rule.CHAP, name, text, "give the host another one", (choice,))
+            yield Conflict(InstallationRule.CHAP, name, text, "give the host another one", (choice,))
         if host.mutual and not host.chap:
             choices = (
                 ("To require CHAP, and then configure the host", f"pairvol host set {name} --chap --force"),
                 ("If the host needs no CHAP", f"pairvol host set {name} --no-mutual"),
             )
-            yield Conflict(Rule.CHAP, name, f"{name} has mutual CHAP, which requires CHAP", "add --chap", choices)
+            yield Conflict(
+                InstallationRule.CHAP, name, f"{name} has mutual CHAP, which requires CHAP", "add --chap", choices
+            )
 
 
 # Overridden values
@@ -244,4 +258,4 @@ def _list_overridden(catalog: Catalog, groups: Groups) -> Iterator[Conflict]:
         else:
             command = f"host {'add' if entry in catalog.hosts else 'remove'} {entry}"
         choice = "To accept the present settings", f"pairvol {command}"
-        yield Conflict(Rule.OVERRIDDEN, f"{kind} of {name}" if name else entry, text, "", (choice,), held)
+        yield Conflict(InstallationRule.OVERRIDDEN, f"{kind} of {name}" if name else entry, text, "", (choice,), held)

@@ -4,7 +4,7 @@ from storage_model.formats import Message
 from storage_model.management.command import CommandSpec, Request
 
 
-class ReplaceRequest(Request, frozen=True):
+class VolumeMoveRequest(Request, frozen=True):
     """The volume or pair ``name``, whose replica at ``site`` moves to the absolute path ``file``, or to a new file."""
 
     name: str
@@ -13,7 +13,7 @@ class ReplaceRequest(Request, frozen=True):
     no_wait: bool = False
 
 
-class ReplaceResult(Message, frozen=True):
+class VolumeMoveResult(Message, frozen=True):
     """The replica's store, its previous one unless an earlier run has replaced that, and the name of the pair state."""
 
     name: str
@@ -40,5 +40,5 @@ class AcceptResult(Message, frozen=True):
     problem: str
 
 
-VOLUME_REPLACE = CommandSpec("volume move", ReplaceRequest, ReplaceResult)
+VOLUME_MOVE = CommandSpec("volume move", VolumeMoveRequest, VolumeMoveResult)
 VOLUME_ACCEPT = CommandSpec("volume accept", AcceptRequest, AcceptResult)

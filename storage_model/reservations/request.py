@@ -16,7 +16,7 @@ from storage_model.errors import CheckCondition
 from storage_model.formats import Stored, Uint8, required
 from storage_model.nexus import ITNexus
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_persistent_reservation import (
     MAXIMUM_LIST_LENGTH,
     BasicParameters,
@@ -30,7 +30,7 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 IsidLookup: TypeAlias = Callable[[TransportId], Collection[bytes]]
 """A function that returns the ISIDs of the known ports of an initiator device (SPC-4 7.6.4.6)."""
 
-_Action = PersistentReserveOut
+_Action = PrOutAction
 _FLAGS_BYTE, _MOVE_FLAGS_BYTE = 20, 17
 _TARGET_PORT_BYTE, _MOVE_TRANSPORT_ID_BYTE, _FIRST_TRANSPORT_ID_BYTE = 18, 24, 28
 
@@ -49,7 +49,7 @@ class Scsi2Action(IntEnum):
 
 
 if TYPE_CHECKING:
-    _AnyAction: TypeAlias = PersistentReserveOut | Scsi2Action
+    _AnyAction: TypeAlias = PrOutAction | Scsi2Action
 else:
     _AnyAction = int  # msgspec cannot decode a union of two enums, so PrOutRequest.validate selects one
 
@@ -179,7 +179,7 @@ class PrOutRequest(Stored, frozen=True):
         return ITNexus(initiator_name, isid, self.port_offset ^ target_port)
 
     def validate(self) -> None:
-        actions = Scsi2Action if self.service_action >= min(Scsi2Action) else PersistentReserveOut
+        actions = Scsi2Action if self.service_action >= min(Scsi2Action) else PrOutAction
         force_setattr(self, "service_action", actions(self.service_action))
         own_port = self.port_offset + self.nexus.target_port  # unlike ``target_ports``, it cannot be one of the peer's
         if not all(0 <= port <= 0xFFFF for port in (own_port, self.port_offset, *self.target_ports)):

@@ -20,7 +20,7 @@ MAX_KEY_LENGTH = 63  # §6.1
 MAX_PAIRS = 128  # pairvol's limit; the standard defines fewer than forty keys
 
 
-class Kind(Enum):
+class NegotiationRule(Enum):
     """The rule that derives a key's negotiated value from the initiator's and the target's values (§6.2)."""
 
     LIST = auto()  # the first of the offered values that the responder supports
@@ -33,7 +33,13 @@ class Kind(Enum):
 
 
 # Cached, because an enum member lookup is slower than the comparison that uses it, and a login has twenty keys.
-_LIST, _MINIMUM, _AND, _OR, _OBSOLETE = Kind.LIST, Kind.MINIMUM, Kind.AND, Kind.OR, Kind.OBSOLETE
+_LIST, _MINIMUM, _AND, _OR, _OBSOLETE = (
+    NegotiationRule.LIST,
+    NegotiationRule.MINIMUM,
+    NegotiationRule.AND,
+    NegotiationRule.OR,
+    NegotiationRule.OBSOLETE,
+)
 
 
 class Use(Flag):
@@ -50,7 +56,7 @@ _LOGIN, _BOTH = Use.LOGIN, Use.LOGIN | Use.FULL_FEATURE
 class KeyRule:
     """One row of §13. ``minimum`` and ``maximum`` bound numeric keys; ``values`` are those that a LIST key may have."""
 
-    kind: Kind
+    kind: NegotiationRule
     default: str | None
     use: Use
     minimum: int = 0
@@ -67,35 +73,37 @@ _TASK_REPORTING = ("RFC3720", "ResponseFence", "FastAbort")
 _LENGTH = (512, (1 << 24) - 1)
 
 KEYS: Mapping[str, KeyRule] = {
-    "AuthMethod": KeyRule(Kind.LIST, NONE, _LOGIN, values=("CHAP", "SRP", "KRB5", NONE)),
-    "HeaderDigest": KeyRule(Kind.LIST, NONE, _LOGIN, values=_DIGESTS),
-    "DataDigest": KeyRule(Kind.LIST, NONE, _LOGIN, values=_DIGESTS),
-    "MaxConnections": KeyRule(Kind.MINIMUM, "1", _LOGIN, 1, 65535),
-    "SendTargets": KeyRule(Kind.DECLARATIVE, None, Use.FULL_FEATURE),
-    "TargetName": KeyRule(Kind.DECLARATIVE, None, _BOTH),
-    "InitiatorName": KeyRule(Kind.DECLARATIVE, None, _LOGIN),
-    "TargetAlias": KeyRule(Kind.DECLARATIVE, None, _BOTH),
-    "InitiatorAlias": KeyRule(Kind.DECLARATIVE, None, _BOTH),
-    "TargetAddress": KeyRule(Kind.DECLARATIVE, None, _BOTH),
-    "TargetPortalGroupTag": KeyRule(Kind.DECLARATIVE, None, _LOGIN),
-    "InitialR2T": KeyRule(Kind.OR, YES, _LOGIN),
-    "ImmediateData": KeyRule(Kind.AND, YES, _LOGIN),
-    "MaxRecvDataSegmentLength": KeyRule(Kind.DECLARATIVE, "8192", _BOTH, *_LENGTH),
-    "MaxBurstLength": KeyRule(Kind.MINIMUM, "262144", _LOGIN, *_LENGTH),
-    "FirstBurstLength": KeyRule(Kind.MINIMUM, "65536", _LOGIN, *_LENGTH),
-    "DefaultTime2Wait": KeyRule(Kind.MAXIMUM, "2", _LOGIN, 0, 3600),
-    "DefaultTime2Retain": KeyRule(Kind.MINIMUM, "20", _LOGIN, 0, 3600),
-    "MaxOutstandingR2T": KeyRule(Kind.MINIMUM, "1", _LOGIN, 1, 65535),
-    "DataPDUInOrder": KeyRule(Kind.OR, YES, _LOGIN),
-    "DataSequenceInOrder": KeyRule(Kind.OR, YES, _LOGIN),
-    "ErrorRecoveryLevel": KeyRule(Kind.MINIMUM, "0", _LOGIN, 0, 2),
-    "SessionType": KeyRule(Kind.DECLARATIVE, "Normal", _LOGIN),
-    "TaskReporting": KeyRule(Kind.LIST, "RFC3720", _LOGIN, values=_TASK_REPORTING),
-    "iSCSIProtocolLevel": KeyRule(Kind.MINIMUM, "1", _LOGIN, 0, 31),  # RFC 7144 §3.1.1
-    "IFMarker": KeyRule(Kind.AND, NO, _LOGIN),  # obsolete too, but No is a permitted answer, and the one peers know
-    "OFMarker": KeyRule(Kind.AND, NO, _LOGIN),
-    "IFMarkInt": KeyRule(Kind.OBSOLETE, None, _LOGIN),
-    "OFMarkInt": KeyRule(Kind.OBSOLETE, None, _LOGIN),
+    "AuthMethod": KeyRule(NegotiationRule.LIST, NONE, _LOGIN, values=("CHAP", "SRP", "KRB5", NONE)),
+    "HeaderDigest": KeyRule(NegotiationRule.LIST, NONE, _LOGIN, values=_DIGESTS),
+    "DataDigest": KeyRule(NegotiationRule.LIST, NONE, _LOGIN, values=_DIGESTS),
+    "MaxConnections": KeyRule(NegotiationRule.MINIMUM, "1", _LOGIN, 1, 65535),
+    "SendTargets": KeyRule(NegotiationRule.DECLARATIVE, None, Use.FULL_FEATURE),
+    "TargetName": KeyRule(NegotiationRule.DECLARATIVE, None, _BOTH),
+    "InitiatorName": KeyRule(NegotiationRule.DECLARATIVE, None, _LOGIN),
+    "TargetAlias": KeyRule(NegotiationRule.DECLARATIVE, None, _BOTH),
+    "InitiatorAlias": KeyRule(NegotiationRule.DECLARATIVE, None, _BOTH),
+    "TargetAddress": KeyRule(NegotiationRule.DECLARATIVE, None, _BOTH),
+    "TargetPortalGroupTag": KeyRule(NegotiationRule.DECLARATIVE, None, _LOGIN),
+    "InitialR2T": KeyRule(NegotiationRule.OR, YES, _LOGIN),
+    "ImmediateData": KeyRule(NegotiationRule.AND, YES, _LOGIN),
+    "MaxRecvDataSegmentLength": KeyRule(NegotiationRule.DECLARATIVE, "8192", _BOTH, *_LENGTH),
+    "MaxBurstLength": KeyRule(NegotiationRule.MINIMUM, "262144", _LOGIN, *_LENGTH),
+    "FirstBurstLength": KeyRule(NegotiationRule.MINIMUM, "65536", _LOGIN, *_LENGTH),
+    "DefaultTime2Wait": KeyRule(NegotiationRule.MAXIMUM, "2", _LOGIN, 0, 3600),
+    "DefaultTime2Retain": KeyRule(NegotiationRule.MINIMUM, "20", _LOGIN, 0, 3600),
+    "MaxOutstandingR2T": KeyRule(NegotiationRule.MINIMUM, "1", _LOGIN, 1, 65535),
+    "DataPDUInOrder": KeyRule(NegotiationRule.OR, YES, _LOGIN),
+    "DataSequenceInOrder": KeyRule(NegotiationRule.OR, YES, _LOGIN),
+    "ErrorRecoveryLevel": KeyRule(NegotiationRule.MINIMUM, "0", _LOGIN, 0, 2),
+    "SessionType": KeyRule(NegotiationRule.DECLARATIVE, "Normal", _LOGIN),
+    "TaskReporting": KeyRule(NegotiationRule.LIST, "RFC3720", _LOGIN, values=_TASK_REPORTING),
+    "iSCSIProtocolLevel": KeyRule(NegotiationRule.MINIMUM, "1", _LOGIN, 0, 31),  # RFC 7144 §3.1.1
+    "IFMarker": KeyRule(
+        NegotiationRule.AND, NO, _LOGIN
+    ),  # obsolete too, but No is a permitted answer, and the one peers know
+    "OFMarker": KeyRule(NegotiationRule.AND, NO, _LOGIN),
+    "IFMarkInt": KeyRule(NegotiationRule.OBSOLETE, None, _LOGIN),
+    "OFMarkInt": KeyRule(NegotiationRule.OBSOLETE, None, _LOGIN),
 }
 
 

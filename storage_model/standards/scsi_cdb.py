@@ -87,7 +87,7 @@ class ServiceActionIn16(IntEnum):
     GET_LBA_STATUS = 0x12
 
 
-class PersistentReserveIn(IntEnum):
+class PrInAction(IntEnum):
     """PERSISTENT RESERVE IN, byte 1 bits 4:0 (SPC-4 6.15.1)."""
 
     READ_KEYS = 0x00
@@ -96,7 +96,7 @@ class PersistentReserveIn(IntEnum):
     READ_FULL_STATUS = 0x03
 
 
-class PersistentReserveOut(IntEnum):
+class PrOutAction(IntEnum):
     """Service actions of PERSISTENT RESERVE OUT, in byte 1 bits 4:0 (SPC-4 6.16.2).
 
     REPLACE LOST RESERVATION (08h) is unsupported (RLR_C 0, SPC-4 6.15.4), because reservation data can be lost only

@@ -199,13 +199,13 @@ def _name_image(config: VolumeConfig, array: ArrayConfig) -> ImageName:
 
 async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
     from target.ceph.gateway import Gateway  # see import_deferred_modules
-    from target.ceph.record import Member
+    from target.ceph.record import GatewayMember
 
     settings = {
         "write_protected": config.write_protected,
         "physical": config.physical_block_length or config.block_length,
     }
-    member = Member(
+    member = GatewayMember(
         array.serial, [group.tag for group in all_portal_groups(array.portals, array.portal_groups)], settings
     )
     is_shared = array.is_shared_image(config)

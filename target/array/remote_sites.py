@@ -11,7 +11,7 @@ from storage_model.health.facts import CatalogProblem, Conflict
 from storage_model.management.backup import ScheduleStatus
 from storage_model.management.catalog import Catalog
 from storage_model.management.groups import Groups
-from storage_model.management.rules import Inventory, find_conflicts
+from storage_model.management.rules import SiteInventory, find_conflicts
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
@@ -54,10 +54,10 @@ class RemoteSites:
         """Set whenever ``peer.rpc`` has opened. Its one waiter clears it."""
 
     @property
-    def inventory(self) -> Inventory:
+    def inventory(self) -> SiteInventory:
         """The input of the catalog's rules for this site."""
         config = self._volumes.config
-        return Inventory(
+        return SiteInventory(
             config.site_name,
             config.serial,
             config.peer_site_name,

@@ -20,7 +20,7 @@ from target.ceph.connection import ImageName, ImageUnusable
 from target.ceph.membership import HEARTBEAT_SECONDS, MEMBER_TIMEOUT_SECONDS, Membership
 from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_volume import RbdVolume
-from target.ceph.record import GatewayRecord, Member
+from target.ceph.record import GatewayMember, GatewayRecord
 from target.volumes.network_volume import ServerLost
 from target.volumes.path_errors import CephUnreachable
 
@@ -61,7 +61,7 @@ class Gateway:
     If it ``is_exclusive``, the image has no other gateway, so requests wait and do not fail while Ceph is unreachable.
     """
 
-    def __init__(self, image: RbdImage, member: Member, block_length: int, *, is_exclusive: bool) -> None:
+    def __init__(self, image: RbdImage, member: GatewayMember, block_length: int, *, is_exclusive: bool) -> None:
         self.member = member
         self.volume = RbdVolume(image, block_length, self._close, is_shared=not is_exclusive)
         self.membership = Membership(image, self._apply_record)
@@ -76,7 +76,7 @@ class Gateway:
         self._task = asyncio.create_task(self._run())
 
     @classmethod
-    async def open(cls, name: ImageName, member: Member, block_length: int, *, is_exclusive: bool) -> "Gateway":
+    async def open(cls, name: ImageName, member: GatewayMember, block_length: int, *, is_exclusive: bool) -> "Gateway":
         """Open the image and wait until the gateway is active or standby. On UserError, the image is unmodified."""
         async with _starting(name):
             gateway = cls(await _open_image(name), member, block_length, is_exclusive=is_exclusive)

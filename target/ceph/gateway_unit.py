@@ -15,7 +15,7 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.reservations.replicated import ReservationEffects, infer_unit_attentions
 from storage_model.reservations.request import PrOutRequest, Scsi2Action
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
@@ -166,7 +166,7 @@ class GatewayUnit:
             good = change is not None
             if change is None or change.state == state:
                 return record
-            aborts = change.preempted if action is PersistentReserveOut.PREEMPT_AND_ABORT else frozenset()
+            aborts = change.preempted if action is PrOutAction.PREEMPT_AND_ABORT else frozenset()
             return record.with_reservation(
                 change.state, ReservationEffects(order.nexus, order.tag, change.attentions, aborts)
             )

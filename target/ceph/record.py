@@ -23,7 +23,7 @@ MAX_GATEWAYS = 8
 _NO_EFFECTS = ReservationEffects(ITNexus("", bytes(6)), 0)
 
 
-class Member(Stored, frozen=True):
+class GatewayMember(Stored, frozen=True):
     """One gateway's entry in the gateway record.
 
     It holds the array's serial number, its target port groups, and the settings that must be equal on all gateways.
@@ -49,7 +49,7 @@ class GatewayRecord(Stored, frozen=True):
     """
 
     version: int = 0
-    members: Mapping[str, Member] = required({})
+    members: Mapping[str, GatewayMember] = required({})
     active: str = ""
     lockers: tuple[str, ...] = required(())
     """The Ceph clients of gateways that may hold the image's exclusive lock. No other client's lock is ever broken."""
@@ -104,7 +104,7 @@ class GatewayRecord(Stored, frozen=True):
         others = tuple(each for each in self.lockers if each != client)
         return replace(self, lockers=(*others[-2 * MAX_GATEWAYS :], client))
 
-    def image_mismatch(self, member: Member, size_bytes: int, block_length: int) -> str:
+    def image_mismatch(self, member: GatewayMember, size_bytes: int, block_length: int) -> str:
         """Return why the image's size, block length or owner conflicts with the record, or "" if it does not."""
         if size_bytes < self.size_bytes:
             return (
@@ -116,7 +116,7 @@ class GatewayRecord(Stored, frozen=True):
             return f"it belongs to array {self.exclusive_to}, and {_ONE_GATEWAY}"
         return ""
 
-    def member_conflict(self, member: Member, *, is_exclusive: bool) -> str:
+    def member_conflict(self, member: GatewayMember, *, is_exclusive: bool) -> str:
         """Return why a gateway cannot join the current members, or "" if it can."""
         for other in self.members.values():
             prefix = f"array {other.serial} serves it"

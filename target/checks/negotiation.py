@@ -9,7 +9,7 @@ from storage_model.standards import iscsi_text as text
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_codes import RESERVED_TAG, LoginStatus, Stage
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, TextRequestPdu, TextResponsePdu
-from storage_model.standards.iscsi_text import KEYS, NO, YES, Kind, Use
+from storage_model.standards.iscsi_text import KEYS, NO, YES, NegotiationRule, Use
 from target.checks.results import Report
 from target.checks.rules import Rule
 
@@ -25,8 +25,10 @@ _TRANSITIONS = {(_SECURITY, _OPERATIONAL), (_SECURITY, _FULL_FEATURE), (_OPERATI
 _CONSTANT_FIELDS = {"tsih": "TSIH", "cid": "CID", "itt": "ITT", "cmd_sn": "CmdSN"}
 _ANY_STAGE_KEYS = "SessionType", "InitiatorName", "TargetName", "InitiatorAlias"
 _TARGET_KEYS = "TargetAlias", "TargetAddress", "TargetPortalGroupTag"
-_NEGOTIABLE = {key for key, rule in KEYS.items() if rule.kind not in (Kind.DECLARATIVE, Kind.OBSOLETE)}
-_DECISIVE_OFFERS = (Kind.AND, NO), (Kind.OR, YES)  # they need no answer (§6.2.2)
+_NEGOTIABLE = {
+    key for key, rule in KEYS.items() if rule.kind not in (NegotiationRule.DECLARATIVE, NegotiationRule.OBSOLETE)
+}
+_DECISIVE_OFFERS = (NegotiationRule.AND, NO), (NegotiationRule.OR, YES)  # they need no answer (§6.2.2)
 
 
 class NegotiationChecks:
@@ -207,7 +209,7 @@ def _is_allowed(key: str, stage: int) -> bool:
 def _is_valid_value(key: str, value: str) -> bool:
     if KEYS[key].numeric:
         return text.parse_in_range(key, value) is not None
-    if KEYS[key].kind in (Kind.AND, Kind.OR):
+    if KEYS[key].kind in (NegotiationRule.AND, NegotiationRule.OR):
         return value in (YES, NO)
     if key == "TaskReporting":  # §13.23
         return {"RFC3720", "ResponseFence"} <= set(value.split(","))

@@ -15,7 +15,7 @@ from target.scsi.unit.limits import BlockLimits
 from target.scsi.unit.logical_unit import LogicalUnit
 
 
-class Disk(NamedTuple):
+class DiskProperties(NamedTuple):
     """The properties of an LU that an initiator must respect. The defaults stand for unknown values, and permit all."""
 
     block_length: int | None = None
@@ -25,7 +25,7 @@ class Disk(NamedTuple):
     allows_lun_in_cdb: bool = True
 
 
-FindDisk: TypeAlias = Callable[[int], Disk]
+FindDisk: TypeAlias = Callable[[int], DiskProperties]
 
 _RESERVED_BITS: dict[int, str] = {
     OperationCode.TEST_UNIT_READY: "ffffffff",
@@ -61,13 +61,13 @@ _LIMITS = {
 _UNLIMITED = 0, 0xFFFFFFFF
 
 
-def describe_disk(units: Mapping[int, LogicalUnit], faults: FaultInjector, lun: int) -> Disk:
+def describe_disk(units: Mapping[int, LogicalUnit], faults: FaultInjector, lun: int) -> DiskProperties:
     """Return the properties that the LU at ``lun`` reports, without those that a fault has falsified."""
     if (unit := units.get(lun)) is None:
-        return Disk(allows_lun_in_cdb=False)
-    disk = Disk()
+        return DiskProperties(allows_lun_in_cdb=False)
+    disk = DiskProperties()
     if (lun, Description.CAPACITY) not in faults.falsified:
-        disk = Disk(unit.block_length, unit.block_count)
+        disk = DiskProperties(unit.block_length, unit.block_count)
     if (lun, Description.LIMITS) not in faults.falsified:
         disk = disk._replace(limits=unit.limits)
     if (lun, Description.INQUIRY) not in faults.falsified:
@@ -76,7 +76,7 @@ def describe_disk(units: Mapping[int, LogicalUnit], faults: FaultInjector, lun: 
     return disk
 
 
-def check_cdb(cdb: bytes, disk: Disk, report: Report) -> None:
+def check_cdb(cdb: bytes, disk: DiskProperties, report: Report) -> None:
     if cdb[0] >> 5 in _GROUPS_WITHOUT_LENGTH:
         return
     name, control = identify_command(cdb).name, cdb_length(cdb[0]) - 1
@@ -91,7 +91,7 @@ def check_cdb(cdb: bytes, disk: Disk, report: Report) -> None:
         report(Rule.INQUIRY_PAGE, "PAGE CODE", f"is {cdb[2]:02X}h without EVPD")
 
 
-def check_blocks(pdu: ScsiCommandPdu, disk: Disk, report: Report) -> None:
+def check_blocks(pdu: ScsiCommandPdu, disk: DiskProperties, report: Report) -> None:
     """Check a command that has an LBA and a length in its CDB. Other commands pass."""
     command = identify_command(pdu.cdb)
     name, family = command.name, command.family
@@ -115,7 +115,7 @@ def check_blocks(pdu: ScsiCommandPdu, disk: Disk, report: Report) -> None:
             report(Rule.COMMAND_FLAGS, name, f"has R={pdu.read:d} and W={pdu.write:d}")
 
 
-def check_unmap(cdb: bytes, parameters: bytes, disk: Disk, report: Report) -> None:
+def check_unmap(cdb: bytes, parameters: bytes, disk: DiskProperties, report: Report) -> None:
     ranges = list_block_ranges(cdb, parameters)
     for lba, blocks in ranges:
         _check_range("UNMAP", lba, blocks, disk, report)
@@ -123,12 +123,12 @@ def check_unmap(cdb: bytes, parameters: bytes, disk: Disk, report: Report) -> No
     _check_limit(Rule.UNMAP_LIMIT, "maximum_unmap_block_descriptor_count", "UNMAP", len(ranges), disk, report)
 
 
-def _check_range(name: str, lba: int, blocks: int, disk: Disk, report: Report) -> None:
+def _check_range(name: str, lba: int, blocks: int, disk: DiskProperties, report: Report) -> None:
     if disk.block_count is not None and lba + blocks > disk.block_count:
         report(Rule.LBA_RANGE, name, f"has {blocks} blocks at LBA {lba}, but the LU has {disk.block_count} blocks")
 
 
-def _check_limit(rule: Rule, field: str, name: str, count: int, disk: Disk, report: Report) -> None:
+def _check_limit(rule: Rule, field: str, name: str, count: int, disk: DiskProperties, report: Report) -> None:
     limit = getattr(disk.limits, field)
     if count > limit and limit not in _UNLIMITED:
         report(rule, field.upper().replace("_", " "), f"is {limit}, but {name} has {count}")

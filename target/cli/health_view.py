@@ -13,7 +13,7 @@ from storage_model.health.report import (
     Level,
     ScheduleSummary,
     SiteSummary,
-    VolumeSummary,
+    VolumeHealth,
 )
 from storage_model.options.sizes import format_bytes
 from target.cli.array_view import format_table
@@ -37,7 +37,7 @@ def format_health(health: Health) -> list[str]:
     return [health.format_headline(_format_time(health.since)), *(f"  {line}" for line in lines)]
 
 
-def _format_quorum_disks(volumes: Sequence[VolumeSummary]) -> list[str]:
+def _format_quorum_disks(volumes: Sequence[VolumeHealth]) -> list[str]:
     lines = []
     for disk in volumes:
         if disk.kind == QUORUM_DISK:
@@ -151,7 +151,7 @@ def _format_volumes(health: Health) -> list[str]:
     return format_table([list(columns), *zip(*columns.values(), strict=True)])
 
 
-def _describe_service(volume: VolumeSummary, sites: Sequence[SiteSummary]) -> str:
+def _describe_service(volume: VolumeHealth, sites: Sequence[SiteSummary]) -> str:
     services = list(zip(sites, volume.service, strict=False))
     served = [
         site.name + (" (read-only)" if service is Service.READ_ONLY else "")

@@ -6,7 +6,7 @@ from contextlib import suppress
 from initiator_shim.initiator.command_executor import CommandExecutor
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.pair_client import (
-    PairRefused,
+    PairCommandFailed,
     report_array,
     report_pair_names,
     report_pair_status,
@@ -30,7 +30,7 @@ class ScsiPairs:
     async def find(self, names: Collection[str] = ()) -> list[PairUnit]:
         luns = await report_luns(self._executor, self._timeout)
         if names and len(luns) > 1:
-            with suppress(PairRefused):  # the first LUN is not a volume, or has just been removed
+            with suppress(PairCommandFailed):  # the first LUN is not a volume, or has just been removed
                 listed = await report_pair_names(self._executor, luns[0], self._timeout)
                 # Include the groups that are named after those pairs, so that ``mark_shared_names`` sees them.
                 wanted = {*names, *(pair for _, pair, group in listed if group in names)}
@@ -39,7 +39,7 @@ class ScsiPairs:
         for lun in luns:
             try:
                 status = await self.read_status(lun)
-            except PairRefused as refused:
+            except PairCommandFailed as refused:
                 if refused.sense is None:
                     raise
                 continue  # not a volume, or a volume without a configured pair
@@ -53,7 +53,7 @@ class ScsiPairs:
     async def send(self, lun: int, command: PairControlOut, parameter_list: bytes = b"") -> Rejection | None:
         try:
             await send_pair_control(self._executor, lun, command, parameter_list, self._timeout)
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             return Rejection(refused.refusal, str(refused))
         return None
 

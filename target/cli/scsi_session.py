@@ -19,7 +19,7 @@ from initiator_shim.initiator.session_errors import (
     SessionLost,
 )
 from initiator_shim.initiator.transport import IscsiSession, RetryingSession
-from initiator_shim.pair_client import PairRefused, report_array
+from initiator_shim.pair_client import PairCommandFailed, report_array
 from storage_model.errors import ErrorCode, UserError
 from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.options.address import Address, format_address
@@ -65,7 +65,7 @@ async def find_api(session: IscsiSession, timeout: float) -> ApiClient:
     lun = min(await report_luns(session, timeout), default=0)
     try:
         state_dir = (await report_array(session, lun, timeout)).state_dir
-    except PairRefused:
+    except PairCommandFailed:
         state_dir = ""
     if not (state_dir and _is_accessible(Path(state_dir, ADMIN_SOCKET))):
         raise UserError("this command needs the array's API, which a portal does not offer", fix=_API_FIX)

@@ -18,7 +18,7 @@ COMMAND_TIMEOUT_SECONDS = 180.0  # systemd gives a start 90 s
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
+class SystemService:
     """A system service. Its unit, its user and its directory in /var/lib all have the ``name``."""
 
     name: str
@@ -78,9 +78,9 @@ class Service:
             ) from None
 
 
-ARRAY_SERVICE = Service("pairvol", helper_units=("pairvol-paths.path", "pairvol-paths.service"))
-WITNESS_SERVICE = Service("pairvol-witness")
-SHIM_SERVICE = Service("pairvol-shim", has_state=False)
+ARRAY_SERVICE = SystemService("pairvol", helper_units=("pairvol-paths.path", "pairvol-paths.service"))
+WITNESS_SERVICE = SystemService("pairvol-witness")
+SHIM_SERVICE = SystemService("pairvol-shim", has_state=False)
 
 
 def install_file(path: Path, text: str, mode: int = 0o644) -> bool:

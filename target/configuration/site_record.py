@@ -75,7 +75,7 @@ class VolumeRecord(Stored, frozen=True):
     """True if the volume succeeds one that had backups, so that health warns while it has none."""
 
 
-class Peer(Stored, frozen=True):
+class PeerRecord(Stored, frozen=True):
     """The other site. ``certificates`` are those that the link accepts from it, in PEM format."""
 
     site: str
@@ -105,7 +105,7 @@ class Setup(Stored, frozen=True):
     """The local address, if the site is behind NAT."""
     listen_port: Uint16 = 0
     """The local port of the link, if NAT translates that too."""
-    peer: Peer | None = None
+    peer: PeerRecord | None = None
 
     @property
     def peer_serial(self) -> str:
@@ -144,6 +144,6 @@ class SiteRecord(Stored, frozen=True):
         assert self.setup is not None
         return replace(self, setup=change(self.setup))
 
-    def with_peer(self, change: Callable[[Peer], Peer]) -> "SiteRecord":
+    def with_peer(self, change: Callable[[PeerRecord], PeerRecord]) -> "SiteRecord":
         assert self.setup is not None and self.setup.peer is not None
         return replace(self, setup=replace(self.setup, peer=change(self.setup.peer)))

@@ -16,13 +16,13 @@ from target.configuration.schema import (
     read_table,
 )
 from target.network.key_pair import KeyPair
-from target.replication.witness.registers import Endpoint
+from target.replication.witness.registers import WitnessEndpoint
 
 DEFAULT_PORT = 2379
 MAX_ENDPOINTS = 16
 
 
-def parse_endpoint(value: object, where: str) -> Endpoint:
+def parse_endpoint(value: object, where: str) -> WitnessEndpoint:
     """Parse the URL of a witness. Raises UserError, prefixed with ``where``."""
     text = str(value)
     if "@" in text:  # not echoed, because the log and the event history would get the password
@@ -44,13 +44,13 @@ def parse_endpoint(value: object, where: str) -> Endpoint:
             f"{where}: {text!r} is not the URL of an etcd member (http://HOST:{DEFAULT_PORT}, or https)",
             fix="give the scheme, the host and the port, and no path",
         )
-    return Endpoint(url.hostname, port, url.scheme == "https")
+    return WitnessEndpoint(url.hostname, port, url.scheme == "https")
 
 
 class WitnessConfig(Table, frozen=True, kw_only=True):
     """The witness's endpoints, account and TLS files (PEM)."""
 
-    endpoints: Annotated[tuple[Endpoint, ...], list_of(parse_endpoint, lambda endpoint: endpoint.url)]
+    endpoints: Annotated[tuple[WitnessEndpoint, ...], list_of(parse_endpoint, lambda endpoint: endpoint.url)]
     """The URL of the witness, or of up to 16 members of one etcd cluster, with `http` or `https`. The default port is
     2379."""
     user: str = ""

@@ -6,7 +6,7 @@ import time
 
 from initiator_shim.initiator.session_errors import SessionError
 from storage_model.standards.scsi_task import ScsiStatus
-from target.demo.disk import Disk, format_outcome
+from target.demo.disk import DemoDisk, format_outcome
 from target.demo.sites import TIMEOUT_SECONDS
 from target.demo.transcript import Transcript
 from target.harness.waiting import wait_until
@@ -22,7 +22,7 @@ class Records:
         self.numbers = itertools.count()
         self.acknowledged: dict[int, str] = {}
 
-    async def check_readable(self, disk: Disk, site: str, transcript: Transcript) -> None:
+    async def check_readable(self, disk: DemoDisk, site: str, transcript: Transcript) -> None:
         """Check that ``disk`` has every record that was acknowledged so far. Raises CheckFailed."""
         expected = dict(self.acknowledged)
         lost = [number for number, text in expected.items() if await disk.read(number) != text]
@@ -32,7 +32,7 @@ class Records:
 class Application:
     """A task that writes records until :meth:`stop`, or until its session ends. It continues after a failed write."""
 
-    def __init__(self, host: str, disk: Disk, records: Records) -> None:
+    def __init__(self, host: str, disk: DemoDisk, records: Records) -> None:
         self.written = 0
         self.slowest_write_seconds = 0.0
         self.error = ""

@@ -33,7 +33,7 @@ def _is_transient(outcome: ScsiOutcome) -> bool:
     return outcome.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL)
 
 
-class Disk:
+class DemoDisk:
     """A logical unit. Like a real driver, it retries transient errors. Methods raise SessionError."""
 
     def __init__(self, session: IscsiSession, lun: int) -> None:

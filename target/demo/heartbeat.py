@@ -20,7 +20,7 @@ _MAX_PACKET_BYTES = 127
 """The longest body whose length fits in one byte (MQTT 3.1.1 §2.2.3)."""
 
 
-class Heartbeat:
+class HostHeartbeat:
     """One host's heartbeats, and its failure detector for the other host."""
 
     def __init__(self, host: str, client: aiomqtt.Client) -> None:
@@ -57,13 +57,13 @@ class HeartbeatNetwork:
         self._subscribers: set[asyncio.StreamWriter] = set()
 
     @asynccontextmanager
-    async def connect(self, host: str) -> AsyncIterator[Heartbeat]:
+    async def connect(self, host: str) -> AsyncIterator[HostHeartbeat]:
         """Run the heartbeat of ``host`` for the duration of a block. The port is open only until it has connected."""
         with closing(await asyncio.start_server(self._serve_client, "127.0.0.1", 0)) as server:
             async with aiomqtt.Client(*server.sockets[0].getsockname()) as client:
                 server.close()
                 await client.subscribe(_TOPIC)
-                heartbeat = Heartbeat(host, client)
+                heartbeat = HostHeartbeat(host, client)
                 task = asyncio.create_task(heartbeat.run())
                 try:
                     yield heartbeat

@@ -5,7 +5,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from target.demo.sites import DATA, QUORUM, SHARED, Site, Sites
+from target.demo.sites import DATA, QUORUM, SHARED, DemoSite, Sites
 
 
 def print_instructions(sites: Sites) -> None:
@@ -33,7 +33,7 @@ def print_instructions(sites: Sites) -> None:
     )
 
 
-def _format_command(site: Site) -> str:
+def _format_command(site: DemoSite) -> str:
     """Return ``pairvol -a DIRECTORY``, with the program's path unless the shell finds this installation by name."""
     program = Path(sys.argv[0]).resolve()
     on_path = shutil.which("pairvol")

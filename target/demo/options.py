@@ -6,7 +6,7 @@ from enum import StrEnum
 SITE_NAMES = ("berlin", "paris")
 
 
-class Failure(StrEnum):
+class FailedComponent(StrEnum):
     """The component that fails in part 1. The owner is the host that has won the quorum disk at the start."""
 
     HEARTBEAT = "heartbeat"
@@ -19,7 +19,7 @@ class Failure(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    failure: Failure
+    failure: FailedComponent
     first_site: str | None
     """The site whose host sends the first RESERVE, or None if both hosts send it at once."""
     has_shims: bool

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from storage_model.pair.states import PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from target.demo.application import Application, Records
-from target.demo.disk import Disk, format_outcome
-from target.demo.heartbeat import Heartbeat, HeartbeatNetwork
-from target.demo.options import Failure, Options
-from target.demo.sites import DATA, QUORUM, Site, Sites, run_command, shorten_iqn
+from target.demo.disk import DemoDisk, format_outcome
+from target.demo.heartbeat import HeartbeatNetwork, HostHeartbeat
+from target.demo.options import FailedComponent, Options
+from target.demo.sites import DATA, QUORUM, DemoSite, Sites, run_command, shorten_iqn
 from target.faults.proxy import CutMode
 from target.harness.waiting import wait_until
 
@@ -28,10 +28,10 @@ _RETRY_SECONDS = 1.0
 @dataclass(frozen=True, slots=True)
 class _Host:
     name: str
-    site: Site
-    quorum: Disk
-    data: Disk
-    heartbeat: Heartbeat
+    site: DemoSite
+    quorum: DemoDisk
+    data: DemoDisk
+    heartbeat: HostHeartbeat
 
 
 class QuorumDiskScenario:
@@ -62,7 +62,7 @@ class QuorumDiskScenario:
         await self._resume_application(winner)
         await self._stop_cluster(winner)
 
-    async def _boot_host(self, site: Site) -> _Host:
+    async def _boot_host(self, site: DemoSite) -> _Host:
         quorum = await site.open_disk(QUORUM, self._cleanup)
         data = await site.open_disk(DATA, self._cleanup)
         heartbeat = await self._cleanup.enter_async_context(self._network.connect(site.host))
@@ -111,17 +111,17 @@ class QuorumDiskScenario:
 
     async def _fail(self, owner: _Host, standby: _Host, application: Application) -> _Host:
         match self._options.failure:
-            case Failure.HEARTBEAT:
+            case FailedComponent.HEARTBEAT:
                 return await self._cut_heartbeat(owner, standby, application)
-            case Failure.OWNER:
+            case FailedComponent.OWNER:
                 return await self._kill_host(owner, survivor=standby)
-            case Failure.STANDBY:
+            case FailedComponent.STANDBY:
                 return await self._kill_host(standby, survivor=owner)
-            case Failure.LINK:
+            case FailedComponent.LINK:
                 return await self._cut_link(owner, standby, application)
-            case Failure.OWNER_ARRAY:
+            case FailedComponent.OWNER_ARRAY:
                 return await self._kill_owner_array(owner, standby)
-            case Failure.STANDBY_ARRAY:
+            case FailedComponent.STANDBY_ARRAY:
                 return await self._kill_standby_array(owner, standby, application)
 
     async def _cut_heartbeat(self, owner: _Host, standby: _Host, application: Application) -> _Host:
@@ -179,7 +179,7 @@ class QuorumDiskScenario:
         await host.site.array.kill()
         host.heartbeat.stop()
 
-    async def _restart_array(self, site: Site) -> None:
+    async def _restart_array(self, site: DemoSite) -> None:
         await self._transcript.begin_step(f"The array at {site.name} restarts")
         await site.restart()
 
@@ -198,7 +198,7 @@ class QuorumDiskScenario:
         await self._transcript.begin_step(f"{winner.name} continues the application", figure=13)
         for site in self._sites.both:
             with closing(await site.array.admin_session()) as session:
-                disk = Disk(session, QUORUM.lun)
+                disk = DemoDisk(session, QUORUM.lun)
                 await self._check_quorum_write(f"an intruder at {site.name}", disk, ScsiStatus.RESERVATION_CONFLICT)
         application = Application(winner.name, winner.data, self._records)
         await application.wait_for_progress()
@@ -239,7 +239,7 @@ class QuorumDiskScenario:
         self._transcript.check(f"{host.name} loses", not has_won, "its RESERVE got GOOD", is_detail=True)
         await self._check_quorum_write(host.name, host.quorum, ScsiStatus.RESERVATION_CONFLICT)
 
-    async def _check_quorum_write(self, writer: str, disk: Disk, expected: ScsiStatus) -> None:
+    async def _check_quorum_write(self, writer: str, disk: DemoDisk, expected: ScsiStatus) -> None:
         outcome = await disk.write(0, f"{writer} manages the cluster")
         claim = f"{writer} {'can' if expected is ScsiStatus.GOOD else 'cannot'} write to the quorum disk"
         self._transcript.check(claim, outcome.status == expected, f"it got {format_outcome(outcome)}", is_detail=True)

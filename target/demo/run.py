@@ -18,7 +18,7 @@ from storage_model.errors import PairvolError
 from target.demo.instructions import print_instructions
 from target.demo.options import Options
 from target.demo.quorum_disk import QuorumDiskScenario
-from target.demo.setup import Setup
+from target.demo.setup import DemoOperator
 from target.demo.site_loss import run_site_loss
 from target.demo.transcript import CheckFailed, Transcript
 from target.pair_control.exit_codes import INTERRUPTED, OK
@@ -58,7 +58,7 @@ async def _run(options: Options, directory: Path) -> None:
     if options.is_verbose:
         transcript.print(_LEGEND)
     async with AsyncExitStack() as processes:
-        sites = await Setup(options, directory, transcript, processes).run()
+        sites = await DemoOperator(options, directory, transcript, processes).run()
         if options.is_watched:
             transcript.print("", f"Open the web UI of paris, {sites.paris.web_ui}, and then press Enter.")
             await _wait_for_enter()

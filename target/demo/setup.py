@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from storage_model.management.hosts import HostAddResult
-from target.demo.options import SITE_NAMES, Failure, Options
-from target.demo.sites import DATA, QUORUM, SHARED, TIMEOUT_SECONDS, Site, Sites, run_command
+from target.demo.options import SITE_NAMES, FailedComponent, Options
+from target.demo.sites import DATA, QUORUM, SHARED, TIMEOUT_SECONDS, DemoSite, Sites, run_command
 from target.demo.transcript import Transcript
 from target.faults.proxy import CutMode, LinkProxy
 from target.harness.arrays import Program, Shim
@@ -20,7 +20,7 @@ from target.management.setup.witness_service import WitnessDirectory
 _LOOPBACK = "127.0.0.1"
 
 
-class Setup:
+class DemoOperator:
     """The operator, who prints each command and runs it. ``cleanup`` kills the processes."""
 
     def __init__(self, options: Options, directory: Path, transcript: Transcript, cleanup: AsyncExitStack) -> None:
@@ -40,7 +40,7 @@ class Setup:
         initialized = await self._create_site(berlin, "init berlin --witness TOKEN", witness_token)
         await self._start(berlin, "berlin", "serve")
         link = LinkProxy((_LOOPBACK, self._link_ports["paris"]))
-        translation = await self._start_proxy(link) if self._options.failure is Failure.LINK else ()
+        translation = await self._start_proxy(link) if self._options.failure is FailedComponent.LINK else ()
         await self._create_site(paris, "join paris TOKEN", initialized["token"], *translation)
         await self._start(paris, "paris", "serve")
         await self._add_volumes(berlin)
@@ -96,7 +96,7 @@ class Setup:
                 berlin, f"volume add {volume.name} {settings}", f"--lun={volume.lun}", transcript=self._transcript
             )
 
-    async def _add_host(self, array: SiteProcess) -> Site:
+    async def _add_host(self, array: SiteProcess) -> DemoSite:
         name = f"iqn.2026-11.org.example:{array.name}-host"
         command = f"host add {name} --near {array.name} --volume quorum data shared"
         host = HostAddResult.from_json(await run_command(array, command, transcript=self._transcript))
@@ -105,7 +105,7 @@ class Setup:
         if host.shim is not None:
             listen = f"--listen={_LOOPBACK}:{free_port()}"
             shim = Shim(self._directory, host.shim.token, listen, name=f"{array.name}-shim")
-        return Site(array, f"http://{self._web_addresses[array.name]}/", name, host.chap, shim)
+        return DemoSite(array, f"http://{self._web_addresses[array.name]}/", name, host.chap, shim)
 
     async def _start(self, program: Program, machine: str, command: str) -> None:
         self._transcript.report_command(machine, command)

@@ -13,10 +13,10 @@ from storage_model.management.catalog import Account
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus
-from target.demo.disk import Disk
+from target.demo.disk import DemoDisk
 from target.demo.transcript import Transcript
 from target.faults.proxy import LinkProxy
-from target.harness.arrays import Portal, Shim
+from target.harness.arrays import NamedTarget, Shim
 from target.harness.site import SiteProcess
 from target.harness.waiting import wait_until
 
@@ -25,14 +25,14 @@ TIMEOUT_SECONDS = 60.0
 _MACHINE_FINDINGS = (Kind.LOW_SPACE, Kind.DISK_SLOW)
 
 
-class Volume(NamedTuple):
+class DemoVolume(NamedTuple):
     name: str
     lun: int
 
 
-QUORUM = Volume("quorum", 0)
-DATA = Volume("data", 1)
-SHARED = Volume("shared", 2)
+QUORUM = DemoVolume("quorum", 0)
+DATA = DemoVolume("data", 1)
+SHARED = DemoVolume("shared", 2)
 
 
 async def run_command(array: SiteProcess, command: str, *unshown: str, transcript: Transcript, token: str = "") -> Any:
@@ -50,7 +50,7 @@ def shorten_iqn(initiator_name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class DemoSite:
     """An array, and the account and the shim of the host beside it. With --without-shims, ``shim`` is None."""
 
     array: SiteProcess
@@ -68,11 +68,11 @@ class Site:
         return shorten_iqn(self.initiator_name)
 
     @property
-    def portal(self) -> Portal:
+    def portal(self) -> NamedTarget:
         """The portal at which the host logs in."""
         return (self.shim or self.array).portal
 
-    async def open_disk(self, volume: Volume, cleanup: AsyncExitStack) -> Disk:
+    async def open_disk(self, volume: DemoVolume, cleanup: AsyncExitStack) -> DemoDisk:
         """Log the host in with CHAP. Each volume has its own session, so that writes do not delay a RESERVE."""
         chap = ChapCredentials(self.account.user, Secret(self.account.secret.encode()))
         isid = bytes((0x80, 0, 0, 0, 0, volume.lun))
@@ -80,7 +80,7 @@ class Site:
             *self.portal.address, self.portal.target_name, self.initiator_name, isid, TIMEOUT_SECONDS, chap=chap
         )
         cleanup.callback(session.close)
-        return Disk(session, volume.lun)
+        return DemoDisk(session, volume.lun)
 
     async def kill_host(self) -> None:
         """Kill the shim, which ends all sessions of the host."""
@@ -98,16 +98,16 @@ class Site:
 class Sites:
     """Both sites. The replication link passes through the proxy ``link`` only with --fail link."""
 
-    berlin: Site
-    paris: Site
+    berlin: DemoSite
+    paris: DemoSite
     link: LinkProxy
     transcript: Transcript
 
     @property
-    def both(self) -> tuple[Site, Site]:
+    def both(self) -> tuple[DemoSite, DemoSite]:
         return self.berlin, self.paris
 
-    async def wait_for_state(self, volume: Volume, state: PairState, *, is_detail: bool = False) -> PairStatus:
+    async def wait_for_state(self, volume: DemoVolume, state: PairState, *, is_detail: bool = False) -> PairStatus:
         """Wait until the running arrays agree that ``volume`` is in ``state``, print it, and return one's status.
 
         Raises WaitTimeout.

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 
-from storage_model.faults.fault import Request, shorten_host
+from storage_model.faults.fault import ReceivedRequest, shorten_host
 from storage_model.faults.requests import RequestKind
 from storage_model.standards.scsi_sense import Sense
 
@@ -71,7 +71,7 @@ class RequestHistory:
         self._clock = clock
         self.records: deque[RequestRecord] = deque(maxlen=limit)
 
-    def begin(self, request: Request, cdb: bytes = b"") -> RequestRecord:
+    def begin(self, request: ReceivedRequest, cdb: bytes = b"") -> RequestRecord:
         """Add a record for a request that has just arrived."""
         (kind, name, action, _, _), (lba, blocks) = request.type, next(iter(request.ranges), (None, None))
         record = RequestRecord(

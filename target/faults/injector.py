@@ -14,7 +14,7 @@ from itertools import count
 from typing import Protocol
 
 from storage_model.errors import UserError
-from storage_model.faults.fault import MAX_FAULTS, Effect, Fault, Request
+from storage_model.faults.fault import MAX_FAULTS, Effect, Fault, ReceivedRequest
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_pages import VpdPage
@@ -212,12 +212,12 @@ class FaultInjector:
         """Return True if faults are set, but must not affect this initiator: the CLI, which removes them."""
         return bool(self.faults) and initiator_name == ADMIN_INITIATOR_NAME
 
-    def select_waits(self, request: Request, can_apply: CanApply = lambda fault: True) -> list[SetFault]:
+    def select_waits(self, request: ReceivedRequest, can_apply: CanApply = lambda fault: True) -> list[SetFault]:
         """Count a request that has just arrived against the delays and hangs, and return all that hit it."""
         waits = [each for each in self._list_matching(request, can_apply) if each.fault.effect.is_wait]
         return [each for each in waits if self._count_match(each, request)]
 
-    def select_effect(self, request: Request, can_apply: CanApply = lambda fault: True) -> Fault | None:
+    def select_effect(self, request: ReceivedRequest, can_apply: CanApply = lambda fault: True) -> Fault | None:
         """Count a request against the other faults, oldest first, until one hits it. Return that fault.
 
         Call this after the waits of the request, so that a request that is aborted meanwhile uses up no hit.
@@ -232,12 +232,12 @@ class FaultInjector:
                 hit = each.fault
         return hit
 
-    def _list_matching(self, request: Request, can_apply: CanApply) -> list[SetFault]:
+    def _list_matching(self, request: ReceivedRequest, can_apply: CanApply) -> list[SetFault]:
         if self.is_exempt(request.initiator_name):
             return []
         return [each for each in self.active if each.fault.match.includes(request) and can_apply(each.fault)]
 
-    def _count_match(self, matched: SetFault, request: Request) -> bool:
+    def _count_match(self, matched: SetFault, request: ReceivedRequest) -> bool:
         if not matched.count_match():
             return False
         log.debug("fault %d: hit %d: %s from %s", matched.number, matched.hits, request.type, request.initiator_name)

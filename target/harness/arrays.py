@@ -16,14 +16,14 @@ _STOP_SECONDS = 8.0
 
 
 @dataclass(frozen=True, slots=True)
-class Portal:
+class NamedTarget:
     """The TCP address and the name of an iSCSI target."""
 
     address: tuple[str, int]
     target_name: str
 
     @classmethod
-    def from_urls(cls, name: str, lines: list[str]) -> "Portal":
+    def from_urls(cls, name: str, lines: list[str]) -> "NamedTarget":
         """Parse the first iscsi:// URL in ``lines``, the output of process ``name``. Raises ProcessFailed if none."""
         for line in lines:
             url = urlsplit(line)
@@ -100,9 +100,9 @@ class Program:
         return self.process.log.read_text(errors="replace")
 
     @property
-    def portal(self) -> Portal:
+    def portal(self) -> NamedTarget:
         """The first portal."""
-        return Portal.from_urls(self.name, self.urls)
+        return NamedTarget.from_urls(self.name, self.urls)
 
     @property
     def address(self) -> tuple[str, int]:
@@ -117,7 +117,7 @@ class Program:
         return self.portal.target_name
 
 
-class Array(Program):
+class ArrayProgram(Program):
     """``pairvol serve``."""
 
     subcommand = "serve"

@@ -55,7 +55,7 @@ def die_with_parent() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-class Completed(NamedTuple):
+class ProcessResult(NamedTuple):
     """The exit status, standard output and standard error of a command."""
 
     status: int
@@ -69,7 +69,7 @@ class Completed(NamedTuple):
         return decode_json(cast("type[Any]", Any), self.output)
 
 
-async def run_to_end(command: Sequence[str], timeout: float) -> Completed:
+async def run_to_end(command: Sequence[str], timeout: float) -> ProcessResult:
     """Run ``command`` in ROOT. It is killed if the caller is cancelled, or with TimeoutError."""
     process = await spawn(
         *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, preexec_fn=die_with_parent
@@ -82,7 +82,7 @@ async def run_to_end(command: Sequence[str], timeout: float) -> Completed:
             process.kill()
             await process.communicate()
     assert process.returncode is not None
-    return Completed(process.returncode, output.decode(), error.decode())
+    return ProcessResult(process.returncode, output.decode(), error.decode())
 
 
 class ChildProcess:
@@ -236,7 +236,7 @@ async def end_all(children: Iterable[ChildProcess]) -> None:
     await asyncio.gather(*(child.end() for child in children), return_exceptions=True)
 
 
-class Service(Protocol):
+class Stoppable(Protocol):
     """An array, a shim, a witness or two sites."""
 
     async def start(self) -> object: ...
@@ -244,7 +244,7 @@ class Service(Protocol):
     async def stop(self) -> None: ...
 
 
-ServiceT = TypeVar("ServiceT", bound=Service)
+ServiceT = TypeVar("ServiceT", bound=Stoppable)
 
 
 @contextlib.asynccontextmanager

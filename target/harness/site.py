@@ -13,20 +13,20 @@ from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import PairStatus
 from target.api.client import ApiClient
-from target.harness.arrays import Array
-from target.harness.processes import Completed, run_to_end
+from target.harness.arrays import ArrayProgram
+from target.harness.processes import ProcessResult, run_to_end
 
 _COMMAND_TIMEOUT_SECONDS = 120.0
 
 
-class SiteProcess(Array):
+class SiteProcess(ArrayProgram):
     """``pairvol serve`` on the state directory ``<directory>/<name>``, which ``init`` or ``join`` must set up first."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self.state = directory / name
         super().__init__(directory, "--state-dir", str(self.state), name=name)
 
-    async def cli(self, *arguments: str) -> Completed:
+    async def cli(self, *arguments: str) -> ProcessResult:
         """Run the ``pairvol`` program on this site's state directory."""
         command = [sys.executable, "-m", "target", "-a", str(self.state), *arguments]
         return await run_to_end(command, _COMMAND_TIMEOUT_SECONDS)

@@ -39,7 +39,7 @@ class TargetDescription:
         return any(name.lower() == each.lower() for each in (self.iqn, *self.other_names))
 
 
-class LoginRedirected(RemoteProtocolError):
+class LoginRedirection(RemoteProtocolError):
     """A login redirection: the initiator must retry at ``address`` (RFC 7143 §11.13.5, status class 1)."""
 
     def __init__(self, address: str) -> None:

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.faults import requests
-from storage_model.faults.fault import Effect, Fault, Request
+from storage_model.faults.fault import Effect, Fault, ReceivedRequest
 from storage_model.nexus import is_valid_name_length, normalise_name
 from storage_model.standards.iscsi_pdu import RESERVED_TAG, LoginStatus, Opcode, lun_from_bytes
 from storage_model.standards.iscsi_stream import RawPdu
@@ -79,14 +79,14 @@ class RequestFaults:
         for itt in list(self._unanswered):
             self.on_ended(itt, None)
 
-    def _describe(self, raw: RawPdu) -> Request | None:
+    def _describe(self, raw: RawPdu) -> ReceivedRequest | None:
         """Return the request that a PDU begins, or None if faults do not apply to the PDU."""
         port, lun = self._driver.portal_group_tag, None
         if raw.opcode == Opcode.LOGIN_REQUEST and not self._has_seen_login:
             keys = _parse_leniently(bytes(raw.data))
             name = keys.get("InitiatorName", "")
             kind = requests.DISCOVERY if keys.get("SessionType") == "Discovery" else requests.LOGIN
-            return Request(kind, normalise_name(name) if is_valid_name_length(name) else "", port)
+            return ReceivedRequest(kind, normalise_name(name) if is_valid_name_length(name) else "", port)
         if self._connection.phase is not Phase.FULL_FEATURE:
             return None
         if raw.itt == RESERVED_TAG:
@@ -97,9 +97,9 @@ class RequestFaults:
             lun = None if found in requests.WITHOUT_LUN else lun_from_bytes(raw.bhs[8:16])
         else:
             found = _PLAIN_REQUESTS.get(raw.opcode)
-        return found and Request(found, normalise_name(self._connection.initiator_name), port, lun)
+        return found and ReceivedRequest(found, normalise_name(self._connection.initiator_name), port, lun)
 
-    async def _pause_and_apply(self, raw: RawPdu, request: Request, waits: Sequence[SetFault]) -> None:
+    async def _pause_and_apply(self, raw: RawPdu, request: ReceivedRequest, waits: Sequence[SetFault]) -> None:
         connection = self._connection
         self._stall_login(raw)
         for hit in waits:
@@ -126,7 +126,7 @@ class RequestFaults:
         if (record := self._unanswered.get(raw.itt)) is not None:
             record.faults += tuple(map(str, faults))
 
-    def _apply_effect(self, raw: RawPdu, request: Request) -> bool:
+    def _apply_effect(self, raw: RawPdu, request: ReceivedRequest) -> bool:
         """Match a request against the faults that are not waits. Return True if one has taken it over."""
         if (fault := self._faults.select_effect(request)) is not None:
             self._record_hits(raw, [fault])

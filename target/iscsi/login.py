@@ -25,7 +25,7 @@ from storage_model.standards.iscsi_text import (
     NOT_UNDERSTOOD,
     REJECT,
     RESERVED_VALUES,
-    Kind,
+    NegotiationRule,
     Use,
     format_text,
     negotiate,
@@ -34,7 +34,7 @@ from storage_model.standards.iscsi_text import (
 )
 from target.iscsi.access import ALLOW_ALL, AccessControl, AccessRule
 from target.iscsi.chap import TargetChap
-from target.iscsi.events import ConnectionEnded, Limits, LoginCompleted, LoginRedirected, TargetDescription
+from target.iscsi.events import ConnectionEnded, Limits, LoginCompleted, LoginRedirection, TargetDescription
 from target.iscsi.outgoing import SendQueue
 from target.iscsi.session import SessionParameters
 from target.scsi.unit.lun_mask import LunMask
@@ -99,8 +99,8 @@ security stage without authentication.
 
 # Precomputed sets, because a Flag or Enum test costs more than the rest of a key's processing.
 _LOGIN_KEYS = frozenset(key for key, rule in KEYS.items() if Use.LOGIN in rule.use)
-_DECLARATIVE_KEYS = frozenset(key for key, rule in KEYS.items() if rule.kind is Kind.DECLARATIVE)
-_OBSOLETE_KEYS = frozenset(key for key, rule in KEYS.items() if rule.kind is Kind.OBSOLETE)
+_DECLARATIVE_KEYS = frozenset(key for key, rule in KEYS.items() if rule.kind is NegotiationRule.DECLARATIVE)
+_OBSOLETE_KEYS = frozenset(key for key, rule in KEYS.items() if rule.kind is NegotiationRule.OBSOLETE)
 
 
 class LoginNegotiation:
@@ -205,7 +205,7 @@ class LoginNegotiation:
         if not self.is_discovery and (
             self.rule.chap is None or self.is_complete or stage is not Stage.SECURITY_NEGOTIATION
         ):
-            raise LoginRedirected(self._target.redirect)
+            raise LoginRedirection(self._target.redirect)
 
     def close(self) -> None:
         """Release the CHAP challenge and the negotiation text, which are not needed after the login."""
@@ -517,7 +517,7 @@ class LoginPhase:
 
     def _fail(self, response: LoginResponsePdu, error: RemoteProtocolError) -> ConnectionEnded:
         self.status = LoginStatus(error.reason)
-        moved_to = error.address if isinstance(error, LoginRedirected) else ""
+        moved_to = error.address if isinstance(error, LoginRedirection) else ""
         # No portal group tag here, because TargetAddress carries one only in SendTargets responses (§13.8).
         data = format_text({"TargetAddress": moved_to}) if moved_to else b""
         self._send(replace(response, transit=False, nsg=0, status=error.reason, data=data))

@@ -15,7 +15,7 @@ from storage_model.process.connection_limits import ConnectionLimits, PortalLimi
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import listen
 from storage_model.protocol.pair_cdb import is_shim_name
-from target.checks.scsi import Disk, FindDisk
+from target.checks.scsi import DiskProperties, FindDisk
 from target.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
@@ -87,7 +87,7 @@ class IscsiPortal:
         trace: Sequence[str] = (),
         faults: FaultInjector | None = None,
         checks: "CheckResults | None" = None,
-        find_disk: FindDisk = lambda lun: Disk(),
+        find_disk: FindDisk = lambda lun: DiskProperties(),
         on_session_changed: Callable[[LunMask], None] = lambda mask: None,
     ) -> None:
         self._on_session_changed = on_session_changed

@@ -13,7 +13,7 @@ from typing import NoReturn, Protocol
 
 from storage_model.errors import UserError
 from storage_model.health.group_advice import find_resync_tear
-from storage_model.health.report import Kind, VolumeSummary
+from storage_model.health.report import Kind, VolumeHealth
 from storage_model.management.pair import (
     ActivateRequest,
     ActivateResult,
@@ -134,7 +134,7 @@ async def _finish(pairs: PairAccess, units: list[PairUnit], operator: Operator) 
     return PairResult(await _summarize(pairs, units))
 
 
-async def _summarize(pairs: PairAccess, units: Sequence[PairUnit]) -> tuple[VolumeSummary, ...]:
+async def _summarize(pairs: PairAccess, units: Sequence[PairUnit]) -> tuple[VolumeHealth, ...]:
     by_lun = {each.lun: each for each in (await pairs.report_array()).health.volumes}
     return tuple(by_lun[unit.lun] for unit in units if unit.lun in by_lun)
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from storage_model.errors import CheckCondition
 from storage_model.faults import requests
-from storage_model.faults.fault import Effect, Fault, Request
+from storage_model.faults.fault import Effect, Fault, ReceivedRequest
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_cdb import OperationCode, cdb_length
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -30,11 +30,13 @@ _KEYS_WITH_LBA = (SenseKey.RECOVERED_ERROR, SenseKey.MEDIUM_ERROR, SenseKey.HARD
 """The sense keys whose INFORMATION field is the LBA of the error (SBC-3 4.18.1)."""
 
 
-def describe_command(task: ScsiTask) -> Request:
+def describe_command(task: ScsiTask) -> ReceivedRequest:
     cdb = task.cdb.ljust(16, b"\0")
     ranges = requests.list_block_ranges(cdb, task.data_out)
     nexus, page = task.nexus, requests.decode_page(cdb)
-    return Request(requests.identify_command(cdb), nexus.initiator_name, nexus.target_port, task.lun, ranges, page)
+    return ReceivedRequest(
+        requests.identify_command(cdb), nexus.initiator_name, nexus.target_port, task.lun, ranges, page
+    )
 
 
 def make_row_for_reply(faults: FaultInjector, task: ScsiTask, rejection: CheckCondition) -> CommandRow:
@@ -84,7 +86,9 @@ def inject_faults(faults: FaultInjector, context: CommandContext, execute: Execu
 class _FaultyCommand:
     """One command that is being matched against the faults, or that they have hit."""
 
-    def __init__(self, faults: FaultInjector, context: CommandContext, request: Request, execute: Execute) -> None:
+    def __init__(
+        self, faults: FaultInjector, context: CommandContext, request: ReceivedRequest, execute: Execute
+    ) -> None:
         self._faults = faults
         self._lu, self._task = context.lu, context.task
         self._request = request

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Self
 
 from scripts.harness.configuration import section
-from target.harness.arrays import Array, Portal
+from target.harness.arrays import ArrayProgram, NamedTarget
 from target.harness.processes import free_port
 
 END_SECONDS = 5.0
@@ -48,7 +48,7 @@ def _configuration(directory: Path, link_port: int) -> str:
     return "".join(sections)
 
 
-class LiveArray(Array):
+class LiveArray(ArrayProgram):
     """The fuzzed array, in an empty ``directory``. ``bad_lines`` are log lines that no client input may cause."""
 
     def __init__(self, directory: Path) -> None:
@@ -68,7 +68,7 @@ class LiveArray(Array):
             protected.truncate(PROTECTED_BYTES)
         (self.directory / "array.toml").write_text(_configuration(self.directory, self.link_address[1]))
         await super().start()
-        self.addresses = list(dict.fromkeys(Portal.from_urls(self.name, [url]).address for url in self.urls))
+        self.addresses = list(dict.fromkeys(NamedTarget.from_urls(self.name, [url]).address for url in self.urls))
         self._log_reader = asyncio.create_task(self._follow_log())
         return self
 

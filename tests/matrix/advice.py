@@ -11,7 +11,7 @@ from typing import Any
 from scripts.harness.managed_sites import ManagedSite
 from target.cli.arguments import argument_parser
 from target.cli.table import load_commands
-from target.harness.processes import Completed
+from target.harness.processes import ProcessResult
 from tests.matrix.installation import Installation, Property, Violation
 
 _TAKEOVER_SUCCESSES = (0, 1, 2, 4)
@@ -29,7 +29,7 @@ def has_option(line: str, *option: str) -> bool:
     return not argument_parser(load_commands(words[0])).parse_known_args([*words, *option])[1]
 
 
-def is_success(line: str, done: Completed) -> bool:
+def is_success(line: str, done: ProcessResult) -> bool:
     if line.startswith("volume accept"):  # 1 means that the store is accepted, but its replica needs a resync
         return done.status in (0, 1)
     return done.status in (_TAKEOVER_SUCCESSES if line.startswith("cci horctakeover") else (0,))
@@ -41,7 +41,7 @@ def find_confirmation(line: str, refusal: str) -> str:
     return next((each for each in _CONFIRMATIONS if each in text and each not in line and has_option(line, each)), "")
 
 
-async def run_confirmed(installation: Installation, site: ManagedSite, line: str, warning: str = "") -> Completed:
+async def run_confirmed(installation: Installation, site: ManagedSite, line: str, warning: str = "") -> ProcessResult:
     """Run ``line``, and repeat it with each confirmation that a refusal advises. ``warning`` came with the line."""
     while True:
         words = line.split()

@@ -12,7 +12,7 @@ from typing import Any, TextIO
 from unittest.mock import patch
 
 from target.cli.main import main
-from target.harness.processes import Completed
+from target.harness.processes import ProcessResult
 
 _threads = ThreadPoolExecutor(max_workers=256)
 _captured = threading.local()
@@ -39,7 +39,7 @@ def cli_in_threads() -> Iterator[None]:
         yield
 
 
-def _run(arguments: list[str]) -> Completed:
+def _run(arguments: list[str]) -> ProcessResult:
     _captured.output, _captured.error = io.StringIO(), io.StringIO()
     try:
         status = main(arguments)
@@ -48,9 +48,9 @@ def _run(arguments: list[str]) -> Completed:
     except Exception:
         traceback.print_exc()
         status = 1
-    return Completed(status, _captured.output.getvalue(), _captured.error.getvalue())
+    return ProcessResult(status, _captured.output.getvalue(), _captured.error.getvalue())
 
 
-async def run_cli(*arguments: str) -> Completed:
+async def run_cli(*arguments: str) -> ProcessResult:
     """Run a command line. If the caller is cancelled, the command continues until its array exits."""
     return await asyncio.get_running_loop().run_in_executor(_threads, _run, list(arguments))

@@ -20,7 +20,7 @@ from scripts.harness.configuration import section
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.witness import WitnessProcess
 from target.faults.proxy import LinkProxy
-from target.harness.processes import Completed, ProcessFailed, run_to_end, running
+from target.harness.processes import ProcessFailed, ProcessResult, run_to_end, running
 from target.harness.waiting import wait_until
 from tests.matrix.cli_threads import run_cli
 from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, ZEROS, Contents, Host
@@ -217,7 +217,7 @@ class Installation:
 
     # Commands
 
-    async def cli(self, site: ManagedSite, line: str) -> Completed:
+    async def cli(self, site: ManagedSite, line: str) -> ProcessResult:
         """Run a command line at ``site``. Raises Violation if it does not end in time."""
         try:
             async with asyncio.timeout(COMMAND_DEADLINE_SECONDS):
@@ -230,7 +230,7 @@ class Installation:
         self.check(not is_bug, Property.ENDS, f"`{line}` crashes: {done.error.strip()[-200:]}")
         return done
 
-    async def must(self, site: ManagedSite, line: str) -> Completed:
+    async def must(self, site: ManagedSite, line: str) -> ProcessResult:
         """Run a command that prepares the cell. Raises ProcessFailed unless it succeeds."""
         done = await self.cli(site, line)
         if done.status:

@@ -12,7 +12,7 @@ from pathlib import Path
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.snapshot import TRANSFER_NAME, compute_reserve_bytes
 from target.faults.proxy import CutMode
-from target.harness.processes import ChildProcess, Completed
+from target.harness.processes import ChildProcess, ProcessResult
 from target.harness.waiting import wait_until
 from tests.matrix.advice import run_confirmed, take_over
 from tests.matrix.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region
@@ -495,7 +495,7 @@ class WithVault(State):
     needs_vault = True
     spares_bystander = True
 
-    async def _start_transfer(self) -> asyncio.Task[Completed]:
+    async def _start_transfer(self) -> asyncio.Task[ProcessResult]:
         """Change half of the volume that has the backup, and let another administrator send it."""
         installation, volume = self.installation, self.installation.points[0].volume
         await installation.must_write(volume, range(REGIONS // 2))

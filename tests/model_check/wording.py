@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
@@ -78,7 +78,7 @@ def describe_outcome(data: bytes) -> str:
         return f"GOOD: {pair.role.cci_label} in {pair.state.name}, epoch {pair.epoch}, {describe_owner(pair.owner)}"
     if not sense_length:
         return ScsiStatus(status).name.replace("_", " ")
-    return f"CHECK CONDITION, {PairRefused(status, decode_sense(rest[:sense_length]))}"
+    return f"CHECK CONDITION, {PairCommandFailed(status, decode_sense(rest[:sense_length]))}"
 
 
 def describe_command(command: Command) -> str:

@@ -39,7 +39,7 @@ from target.replication.control.control import PairControl
 from target.replication.replica import active_extents, dirty_regions
 from target.replication.replica.disk_health import WatchedIo
 from target.replication.resync import copy_task
-from target.replication.witness.registers import Endpoint
+from target.replication.witness.registers import WitnessEndpoint
 from target.runtime import eager
 from target.scsi.unit.block_range_lock import BlockRange
 from target.state.metadata_store import GroupCommit
@@ -328,7 +328,9 @@ class SimulatedArray:
                 listen=Address(self.name, LINK), peer=Address(self.peer, LINK), peer_serial=SERIALS[self.peer]
             ),
             pairs=pairs,
-            witness=WitnessConfig(endpoints=(Endpoint(self.name, self.etcd.port),)) if features.is_stretched else None,
+            witness=WitnessConfig(endpoints=(WitnessEndpoint(self.name, self.etcd.port),))
+            if features.is_stretched
+            else None,
             copy_rate=features.copy_rate,
         )
 

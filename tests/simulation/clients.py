@@ -7,7 +7,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.nexus import ITNexus
-from storage_model.standards.scsi_cdb import OperationCode, PersistentReserveIn, PersistentReserveOut
+from storage_model.standards.scsi_cdb import OperationCode, PrInAction, PrOutAction
 from storage_model.volume import Buffer
 from tests.simulation.arrays import IQN
 
@@ -91,11 +91,11 @@ RESERVE = bytes((OperationCode.RESERVE_6, 0, 0, 0, 0, 0))
 RELEASE = bytes((OperationCode.RELEASE_6, 0, 0, 0, 0, 0))
 
 
-def reserve_out_cdb(action: PersistentReserveOut, scope_and_type: int, length: int) -> bytes:
+def reserve_out_cdb(action: PrOutAction, scope_and_type: int, length: int) -> bytes:
     return bytes((OperationCode.PERSISTENT_RESERVE_OUT, action, scope_and_type, 0, 0)) + length.to_bytes(4) + b"\0"
 
 
-def reserve_in_cdb(action: PersistentReserveIn, length: int) -> bytes:
+def reserve_in_cdb(action: PrInAction, length: int) -> bytes:
     return bytes((OperationCode.PERSISTENT_RESERVE_IN, action, 0, 0, 0, 0, 0)) + length.to_bytes(2) + b"\0"
 
 

@@ -6,7 +6,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS
 from storage_model.reservations.persistent import ReservationType
-from storage_model.standards.scsi_cdb import PersistentReserveIn, PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from tests.simulation.arrays import LUNS
 from tests.simulation.clients import reserve_in_cdb, reserve_out_cdb
@@ -17,7 +17,7 @@ from tests.simulation.oracle import Oracle
 
 _RETRY_SECONDS = 0.2
 _TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
-_Out = PersistentReserveOut
+_Out = PrOutAction
 
 
 class Fencers:
@@ -49,7 +49,7 @@ class Fencers:
         (victim,) = (key for name, key in self._keys.items() if name != array)
         if await self._send_out(array, _Out.PREEMPT_AND_ABORT, victim):
             return True
-        data = (await self._send(array, reserve_in_cdb(PersistentReserveIn.READ_KEYS, 64), b"", 64)).data_in
+        data = (await self._send(array, reserve_in_cdb(PrInAction.READ_KEYS, 64), b"", 64)).data_in
         keys = [int.from_bytes(data[at : at + 8]) for at in range(8, len(data), 8)]
         return keys == [self._keys[array]]  # an earlier attempt with an unknown outcome has succeeded
 
@@ -60,7 +60,7 @@ class Fencers:
             await self.register(array)
         self._oracle.on_cleared()
 
-    async def _send_out(self, array: str, action: PersistentReserveOut, action_key: int = 0) -> bool:
+    async def _send_out(self, array: str, action: PrOutAction, action_key: int = 0) -> bool:
         data = BasicParameters(self._keys[array], action_key).encode()
         verdict = judge(await self._send(array, reserve_out_cdb(action, _TYPE, len(data)), data, 0))
         self._journal.note(self._nodes[array].name, action.name, verdict.name)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.pair_client import PairRefused, report_pair_status, send_pair_control
+from initiator_shim.pair_client import PairCommandFailed, report_pair_status, send_pair_control
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -102,7 +102,7 @@ class Operator:
             try:
                 status = await report_pair_status(self._clients[array], LUNS[pair], _SECONDS)
                 await self._act(array, pair, status)
-            except PairRefused as refused:
+            except PairCommandFailed as refused:
                 self._journal.note("operator", "is refused:", refused)
             except SessionError as error:
                 self._journal.note("operator", "fails:", type(error).__name__)
@@ -147,7 +147,7 @@ class Operator:
         """Create the pair. If that is rejected because of lost writes, rewrite the volumes for the next attempt."""
         try:
             await self._do(array, pair, command)
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             if refused.refusal is Refusal.DISK_FAILED:
                 self.rewrite_in_place(pair)
             raise
@@ -201,7 +201,7 @@ class Operator:
         good = self._random.choice((PairRole.P_VOL, PairRole.S_VOL))
         try:
             await self._name(array, pair, verb, status, good)
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             if refused.refusal is not Refusal.STALE:
                 raise
             # The replica is consistent except for the writes that its disk lost.
@@ -231,7 +231,7 @@ class Operator:
             return
         try:
             await self._do(array, pair, PairControlOut(verb, PairOption.GOOD_P_VOL, expected_epoch=status.epoch))
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             if refused.refusal not in (Refusal.INCONSISTENT, Refusal.ROLLED_BACK):
                 raise
             await self._take_the_s_vol(array, pair, verb, status)
@@ -241,7 +241,7 @@ class Operator:
         good = PairControlOut(verb, PairOption.GOOD_S_VOL, expected_epoch=status.epoch)
         try:
             await self._do(array, pair, good)
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             if refused.refusal is not Refusal.ROLLED_BACK:
                 raise
             self._registers.named(pair, status.serial if status.role is PairRole.S_VOL else status.peer_serial)
@@ -254,13 +254,13 @@ class Operator:
         try:
             await self._do(array, pair, good, alone=True)
             return
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             if refused.refusal not in lost:
                 raise
             complete = PairOption.GOOD_P_VOL if refused.refusal is Refusal.STALE else PairOption.GOOD_S_VOL
         try:
             await self._name(array, pair, verb, status, PairRole.S_VOL)
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             if refused.refusal not in lost:
                 raise
             if refused.refusal is Refusal.INCONSISTENT:
@@ -279,7 +279,7 @@ class Operator:
         verb = PairOut.RESYNC if status.role is PairRole.P_VOL else PairOut.SWAP_RESYNC
         try:
             await self._do(array, pair, PairControlOut(verb))
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             if refused.refusal is not Refusal.BOTH_WRITTEN:
                 raise
             good = self._random.choice((PairRole.P_VOL, PairRole.S_VOL))

@@ -9,7 +9,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.reservations.persistent import ReservationType
 from storage_model.reservations.request import PrOutRequest
-from storage_model.standards.scsi_cdb import PersistentReserveIn, PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
@@ -23,7 +23,7 @@ _SECONDS = 8.0
 _REPORT_BYTES = 1024
 _CLEARING_TRIES = 20
 _TYPES = (*[ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY] * 4, *ReservationType)
-_Out = PersistentReserveOut
+_Out = PrOutAction
 
 
 class Reserver:
@@ -103,7 +103,7 @@ class Reserver:
             action = _Out.PREEMPT_AND_ABORT if self._random.random() < 0.8 else _Out.PREEMPT
             await self._send_pr_out(action, self._key, self._random.choice(victims), self._random.choice(_TYPES))
 
-    async def _send_pr_out(self, action: PersistentReserveOut, key: int, action_key: int = 0, kind: int = 0) -> Answer:
+    async def _send_pr_out(self, action: PrOutAction, key: int, action_key: int = 0, kind: int = 0) -> Answer:
         """Send a PERSISTENT RESERVE OUT and report it to the checker. Raise ``SessionError``."""
         await self._client.session()
         data = BasicParameters(key, action_key).encode()
@@ -127,7 +127,7 @@ class Reserver:
         lun = LUNS[self._fencing.pair]
         return await execute_with_ua_retry(self._client, lun, cdb, data, length, _SECONDS)
 
-    async def _read(self, action: PersistentReserveIn) -> bytes | None:
+    async def _read(self, action: PrInAction) -> bytes | None:
         cdb = reserve_in_cdb(action, _REPORT_BYTES)
         outcome = await self._execute(cdb, b"", _REPORT_BYTES)
         good = outcome.status == ScsiStatus.GOOD
@@ -138,7 +138,7 @@ class Reserver:
         """Send READ KEYS, check the result, and return the other hosts' keys."""
         await self._client.session()
         begin = self._journal.clock()
-        data = await self._read(PersistentReserveIn.READ_KEYS)
+        data = await self._read(PrInAction.READ_KEYS)
         if data is None:
             return []
         keys = [int.from_bytes(data[at : at + 8]) for at in range(8, len(data), 8)]
@@ -151,7 +151,7 @@ class Reserver:
     async def _read_reservation(self) -> tuple[int, int] | None:
         await self._client.session()
         begin = self._journal.clock()
-        data = await self._read(PersistentReserveIn.READ_RESERVATION)
+        data = await self._read(PrInAction.READ_RESERVATION)
         if data is None:
             return None
         held = (int.from_bytes(data[8:16]), data[21] & 0x0F) if len(data) > 8 else None

@@ -16,7 +16,7 @@ from storage_model.pair.states import PairState
 from storage_model.reservations.persistent import PersistentReservation, ReservationChange
 from storage_model.reservations.replicated import ReservationRecord, ReservationUpdate, target_port_offset
 from storage_model.reservations.request import PrOutRequest
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from tests.simulation.journal import Journal
 
 
@@ -257,7 +257,7 @@ class Tables:
         if not order.made and not any(change is not None and change.state is state for state, change in changes):
             self._journal.violated(f"{subject} returned GOOD but caused no update")
         self._check_at_both(order, subject)
-        if order.order.service_action is PersistentReserveOut.PREEMPT_AND_ABORT and order.sole is not None:
+        if order.order.service_action is PrOutAction.PREEMPT_AND_ABORT and order.sole is not None:
             self._fence(order, order.sole)
 
     def _check_at_both(self, order: PendingRequest, words: str) -> None:

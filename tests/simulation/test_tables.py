@@ -8,7 +8,7 @@ from storage_model.pair.states import PairState
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationRecord, ReservationUpdate
 from storage_model.reservations.request import PrOutRequest
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from tests.simulation.journal import Journal
 from tests.simulation.tables import Tables
@@ -22,7 +22,7 @@ def test_forced_takeover_keeps_exactly_the_keys_of_the_survivor(has_reached_surv
     journal = Journal()
     tables = Tables(journal, ("a", "b"), ("data",), writes_alone=lambda pair, serial: True)
     parameters = BasicParameters(0, KEY).encode()
-    register = PrOutRequest(ITNexus("host", bytes(6)), 1, PersistentReserveOut.REGISTER, parameter_list=parameters)
+    register = PrOutRequest(ITNexus("host", bytes(6)), 1, PrOutAction.REGISTER, parameter_list=parameters)
     change = tables.begin_request("data", "a", register).change(PersistentReservation())
     assert change is not None
     for serial in ("a", "b") if has_reached_survivor else ("a",):

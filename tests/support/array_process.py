@@ -10,7 +10,7 @@ from pathlib import Path
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
 from storage_model.standards.scsi_pages import Association, decode_designators
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.waiting import wait_until
 
 STOP_SECONDS = 6.0
@@ -18,7 +18,7 @@ STOP_SECONDS = 6.0
 HOST = "iqn.2026-11.org.example:host"
 
 
-class ArrayProcess(Array):
+class ArrayProcess(ArrayProgram):
     """An array with the checks that tests of a single array share."""
 
     def __init__(self, directory: Path, *arguments: str, name: str = "array", wrapper: Sequence[str] = ()) -> None:
@@ -75,7 +75,7 @@ async def identity(session: IscsiSession, lun: int) -> tuple[object, ...]:
     return bytes(pages[0]), *unit
 
 
-async def reload_by_signal(array: Array) -> str:
+async def reload_by_signal(array: ArrayProgram) -> str:
     """Send SIGHUP, and return the log line with the result of the reload."""
     before = len(array.log)
     os.kill(array.process.pid, signal.SIGHUP)

@@ -1,8 +1,8 @@
 """Helper that runs ``pairvol`` against an array."""
 
 from scripts.harness.managed_sites import run_module
-from target.harness.processes import Completed
+from target.harness.processes import ProcessResult
 
 
-async def cli(port: int, *arguments: str) -> Completed:
+async def cli(port: int, *arguments: str) -> ProcessResult:
     return await run_module("target", "-a", f"iscsi://127.0.0.1:{port}", *arguments)

@@ -2,7 +2,7 @@
 
 from concurrent.futures import Future
 
-from storage_model.standards.scsi_cdb import FUA, OperationCode, PersistentReserveOut, encode_block_cdb
+from storage_model.standards.scsi_cdb import FUA, OperationCode, PrOutAction, encode_block_cdb
 from target.harness.waiting import wait_until
 from target.testing import Device, IscsiArray, Reply
 
@@ -48,6 +48,6 @@ async def abort(array: IscsiArray, command: Future[Reply]) -> None:
     )
 
 
-def reserve_out(device: Device, action: PersistentReserveOut, key: int = 0, new_key: int = 0, flags: int = 0) -> Reply:
+def reserve_out(device: Device, action: PrOutAction, key: int = 0, new_key: int = 0, flags: int = 0) -> Reply:
     cdb = bytes([0x5F, action, WRITE_EXCLUSIVE, 0, 0, 0, 0, 0, 24, 0])
     return device.send(cdb, write=key.to_bytes(8) + new_key.to_bytes(8) + bytes([0, 0, 0, 0, flags, 0, 0, 0]))

@@ -10,7 +10,7 @@ from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.api.client import ApiClient
-from target.harness.processes import Completed
+from target.harness.processes import ProcessResult
 
 TIMEOUT_SECONDS = 60.0
 
@@ -28,6 +28,6 @@ async def manage(state_dir: Path, command: str, /, **arguments: Any) -> JsonObje
     return await ApiClient.on_admin_socket(state_dir, TIMEOUT_SECONDS).run(command, arguments)
 
 
-async def local_cli(state_dir: Path, *arguments: str) -> Completed:
+async def local_cli(state_dir: Path, *arguments: str) -> ProcessResult:
     """Run the ``pairvol`` program against the array that runs on ``state_dir``."""
     return await run_module("target", "-a", str(state_dir), *arguments)

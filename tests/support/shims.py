@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
-from target.harness.arrays import Array, Shim
+from target.harness.arrays import ArrayProgram, Shim
 
 RESERVE_6, RELEASE_6, RESERVE_10 = b"\x16" + bytes(5), b"\x17" + bytes(5), b"\x56" + bytes(9)
 TEST_UNIT_READY = bytes(6)
@@ -18,7 +18,7 @@ PLAIN_TARGET = "iqn.2026-11.org.pairvol:plain"
 async def plain_array(directory: Path) -> AsyncIterator[int]:
     """Run an array without pairs and yield its port."""
     arguments = ["--portal", "127.0.0.1:0", "--volume", "64MiB", "--volume", "16MiB,block=4096", "--iqn", PLAIN_TARGET]
-    array = await Array(directory, *arguments, name="array").start()
+    array = await ArrayProgram(directory, *arguments, name="array").start()
     try:
         yield array.port
     finally:

@@ -11,7 +11,7 @@ from scripts.harness.witness import EtcdProcess, WitnessProcess
 from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import Endpoint, StoreUnreachable
+from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
 
 
 @pytest.fixture(name="witness", params=["built-in", pytest.param("etcd", marks=pytest.mark.system)])
@@ -23,7 +23,7 @@ async def each_witness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncI
         yield witness
 
 
-async def enable_authentication(endpoint: Endpoint, tls: ssl.SSLContext, password: str) -> None:
+async def enable_authentication(endpoint: WitnessEndpoint, tls: ssl.SSLContext, password: str) -> None:
     """Make etcd require a login, and add the user ``pairvol`` with the permission that the documentation names."""
     key, end = (base64.b64encode(text).decode() for text in (b"pairvol/", b"pairvol0"))
     async with Etcd([endpoint], Credentials(tls)) as etcd:

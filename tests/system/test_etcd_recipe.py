@@ -21,7 +21,7 @@ from target.harness.processes import ROOT, ChildProcess, run_to_end
 from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import Endpoint, StoreUnreachable
+from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
 from tests.support.pages import page
 
 DEADLINE = 60.0
@@ -59,7 +59,7 @@ async def test_etcd_recipe_gives_a_witness_that_survives_the_loss_of_a_member(
         assert "protected: db" in await run(witness_set)
 
         without_certificate = Credentials(ssl.create_default_context(cafile=tmp_path / "ca.crt"))
-        async with Etcd([Endpoint(f"{network}12", 2379, tls=True)], without_certificate) as stranger:
+        async with Etcd([WitnessEndpoint(f"{network}12", 2379, tls=True)], without_certificate) as stranger:
             with pytest.raises(StoreUnreachable, match="TLS failed"):
                 await stranger.read("pairvol/")
 

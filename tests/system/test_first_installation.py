@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import ChildProcess
 from target.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
@@ -74,7 +74,7 @@ async def test_seven_commands_suffice_for_a_protected_volume(
         await enter("paris", "pairvol", "join", "paris", "--address", ADDRESSES["paris"], token)
         for site in ("berlin", "paris"):
             wrapper = machines[site].inside("env", f"PAIRVOL_STATE_DIR={tmp_path / site}")
-            array = await Array(tmp_path, name=site, wrapper=wrapper).start()
+            array = await ArrayProgram(tmp_path, name=site, wrapper=wrapper).start()
             stack.push_async_callback(array.stop)
         await wait_until(lambda: " is up" in array.log, within=120, what="the link")
         tls = f"--ca={client.ca}", f"--certificate={client.certificate}", f"--private-key={client.private_key}"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from target.harness import processes
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import run_to_end
 from target.harness.waiting import wait_until
 from tests.support.array_command import ANY
@@ -36,7 +36,7 @@ async def test_forked_program_has_the_result_of_a_new_interpreter(monkeypatch: p
 
 
 async def test_forked_array_reports_its_signal_and_dies_with_the_server(server: ForkServer, tmp_path: Path) -> None:
-    array = await Array(tmp_path, *ANY, "--volume", "1MiB", name="array").start()
+    array = await ArrayProgram(tmp_path, *ANY, "--volume", "1MiB", name="array").start()
     assert b"fork_server" in Path(f"/proc/{array.process.pid}/cmdline").read_bytes()
     await array.kill()
     assert array.process.exit_status == -signal.SIGKILL

@@ -24,7 +24,7 @@ from storage_model.health.report import Health, Kind, Level
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
 from target.harness.arrays import Program
-from target.harness.processes import ChildProcess, Completed, ProcessFailed
+from target.harness.processes import ChildProcess, ProcessFailed, ProcessResult
 from target.harness.waiting import wait_until
 from tests.matrix.hosts import GOOD, Host
 
@@ -149,7 +149,7 @@ class Installation:
             site.settings["iqn"] = expected.targets[site.site]
         return expected
 
-    async def run(self, site: ManagedSite, line: str) -> Completed:
+    async def run(self, site: ManagedSite, line: str) -> ProcessResult:
         """Run a command line of this checkout, which must succeed."""
         done = await site.cli(*shlex.split(line))
         assert done.status == 0, f"{line}: {done}"

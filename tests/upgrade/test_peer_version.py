@@ -14,9 +14,9 @@ from storage_model.health.report import Finding, Health, Kind, Level
 from storage_model.process.locations import SITE_RECORD_FILE
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS
-from target.harness.processes import Completed, run_to_end
+from target.harness.processes import ProcessResult, run_to_end
 from target.harness.waiting import wait_until
-from target.replication.witness.key_file import FILE_NAME, KeyFile
+from target.replication.witness.key_file import FILE_NAME, KeyDatabase
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +35,7 @@ def version_with(*protocols: int) -> list[str]:
     return [sys.executable, "-c", _OTHER_VERSION.format(protocols)]
 
 
-async def check(site: ManagedSite, *protocols: int) -> Completed:
+async def check(site: ManagedSite, *protocols: int) -> ProcessResult:
     return await run_to_end(
         [*version_with(*protocols), "config", "check", f"--state-dir={site.state}"], TIMEOUT_SECONDS
     )
@@ -142,8 +142,8 @@ async def test_state_directory_of_an_earlier_format_is_refused_and_left_unchange
 
 
 def test_witness_refuses_keys_of_a_later_format(tmp_path: Path) -> None:
-    KeyFile(tmp_path).close()
+    KeyDatabase(tmp_path).close()
     with closing(sqlite3.connect(tmp_path / FILE_NAME)) as database:
         database.execute("PRAGMA user_version = 1000")
     with pytest.raises(UserError, match=r"a later version of pairvol \(format 1000, .* install that version again"):
-        KeyFile(tmp_path)
+        KeyDatabase(tmp_path)

@@ -11,7 +11,7 @@ from msgspec import Meta
 from initiator_shim.chap_arguments import add_chap_arguments, load_chap_credentials
 from initiator_shim.config import parse_unit_url
 from initiator_shim.initiator.command_executor import CommandExecutor
-from initiator_shim.initiator.login import SessionParameters
+from initiator_shim.initiator.login import LoginParameters
 from initiator_shim.initiator.session_errors import ConnectionFailed, LoginRefused
 from initiator_shim.initiator.sg_device import SgDevice
 from initiator_shim.initiator.transport import DEFAULT_INITIATOR_NAME, IscsiSession, discover
@@ -91,7 +91,7 @@ async def _read_device(path: str, notes: list[str]) -> Document:
         ) from None
 
 
-async def _advise_on_url(address: Address, parameters: SessionParameters) -> str:
+async def _advise_on_url(address: Address, parameters: LoginParameters) -> str:
     """Return the fix for a wrong URL, with the targets that discovery shows to this initiator."""
     try:
         targets = await discover(address.host, address.port, parameters.initiator_name, chap=parameters.chap)
@@ -101,7 +101,7 @@ async def _advise_on_url(address: Address, parameters: SessionParameters) -> str
     return f"give a URL such as {urls}, where LUN is often 0 or 1" if urls else f"give {_URL}, and {_USE_HOST}"
 
 
-async def _log_in(address: Address, parameters: SessionParameters) -> IscsiSession:
+async def _log_in(address: Address, parameters: LoginParameters) -> IscsiSession:
     try:
         return await IscsiSession.open(address.host, address.port, parameters, _LOGIN_TIMEOUT_SECONDS)
     except ConnectionFailed as error:
@@ -118,7 +118,7 @@ async def _log_in(address: Address, parameters: SessionParameters) -> IscsiSessi
 async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
     """Log in with offers that leave each result to the target, and twice, to learn whether it insists on a digest."""
     url = parse_unit_url(args.disk, "capture")
-    offer = SessionParameters(
+    offer = LoginParameters(
         args.initiator_name,
         b"\x80" + secrets.token_bytes(5),  # a host's own ISID would end its session (RFC 7143 §6.3.5)
         url.target_name,

@@ -4,7 +4,7 @@ import argparse
 
 from storage_model.errors import UserError
 from target.cli.command import LocalCommand
-from target.demo.options import SITE_NAMES, Failure, Options
+from target.demo.options import SITE_NAMES, FailedComponent, Options
 
 _EPILOG = """\
 The demo sets up two sites on loopback, in a temporary directory, and needs no root. In part 1, two cluster hosts race
@@ -34,7 +34,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     text = "run slowly, to be followed in the web UI; implies --keep"
     parser.add_argument("--watch", action="store_true", help=text)
     text = "run only part 1, with this failure; see below"
-    parser.add_argument("--fail", choices=[each.value for each in Failure], metavar="FAILURE", help=text)
+    parser.add_argument("--fail", choices=[each.value for each in FailedComponent], metavar="FAILURE", help=text)
     parser.add_argument("--first", choices=SITE_NAMES, help="give this site's host a head start in the first race")
     text = "run only the first race, on an ordinary replicated volume: both hosts win"
     parser.add_argument("--without-shims", action="store_true", help=text)
@@ -47,7 +47,7 @@ def _run(args: argparse.Namespace) -> int:
     from target.demo.run import run_demo  # slow to import, and --help does not need it
 
     options = Options(
-        failure=Failure(args.fail or Failure.HEARTBEAT),
+        failure=FailedComponent(args.fail or FailedComponent.HEARTBEAT),
         first_site=args.first,
         has_shims=not args.without_shims,
         has_site_loss=args.fail is None,

@@ -4,7 +4,7 @@ import argparse
 import json
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused, send_pair_control
+from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_fault
 from storage_model.management.command import IS_CHANGED
@@ -66,7 +66,7 @@ async def _run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
     command = PairControlOut(PairOut.SET_FAULTS, parameter_list_length=len(faults))
     try:
         await send_pair_control(session, unit.lun, command, faults, args.timeout_seconds)
-    except PairRefused as refused:
+    except PairCommandFailed as refused:
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
             raise UserError("fault: fault injection is disabled", fix="start the array with --allow-faults") from None
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.INVALID_FIELD_IN_PARAMETER_LIST:

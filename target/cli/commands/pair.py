@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Sequence
 from typing import get_args
 
-from storage_model.health.report import VolumeSummary
+from storage_model.health.report import VolumeHealth
 from storage_model.management.pair import (
     PAIR_RESYNC,
     PAIR_SPLIT,
@@ -66,7 +66,7 @@ _SITE_ADVICE = dict.fromkeys(("--site", "--to", SURPLUS_WORD), "this command at 
 _CCI_OPTIONS = {"-g": "NAME", "-d": "NAME --single"}
 
 
-def _format_volumes(volumes: Sequence[VolumeSummary]) -> str:
+def _format_volumes(volumes: Sequence[VolumeHealth]) -> str:
     lines = []
     for volume in volumes:
         primary = f"; the primary site is {volume.primary}" if volume.primary else ""

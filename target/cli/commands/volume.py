@@ -6,7 +6,13 @@ import os
 from storage_model.errors import UserError
 from storage_model.management.catalog import Mode
 from storage_model.management.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
-from storage_model.management.stores import VOLUME_ACCEPT, VOLUME_REPLACE, AcceptResult, ReplaceRequest, ReplaceResult
+from storage_model.management.stores import (
+    VOLUME_ACCEPT,
+    VOLUME_MOVE,
+    AcceptResult,
+    VolumeMoveRequest,
+    VolumeMoveResult,
+)
 from storage_model.management.volumes import (
     VOLUME_ADD,
     VOLUME_GROW,
@@ -71,7 +77,7 @@ Volumes cannot shrink.
 example:
   pairvol volume grow db 200G"""
 
-_REPLACE_EPILOG = """\
+_MOVE_EPILOG = """\
 The replica gets a new backing store, and is copied from the other site. The WWID and the reservations stay, and the old
 file is left as it is. Moving an intact replica needs --force, because the volume has one copy meanwhile.
 
@@ -240,7 +246,7 @@ def _format_grown(result: VolumeGrowResult) -> str:
     )
 
 
-def _add_replace_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument("--site", required=True, help="the site whose replica moves")
     parser.add_argument(
@@ -249,11 +255,11 @@ def _add_replace_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-wait", action="store_true", help="return as soon as the copy has started")
 
 
-def _build_replace_request(args: argparse.Namespace) -> ReplaceRequest:
-    return ReplaceRequest(args.name, args.site, args.file and find_stable_path(args.file), args.no_wait)
+def _build_move_request(args: argparse.Namespace) -> VolumeMoveRequest:
+    return VolumeMoveRequest(args.name, args.site, args.file and find_stable_path(args.file), args.no_wait)
 
 
-def _format_replaced(result: ReplaceResult) -> str:
+def _format_moved(result: VolumeMoveResult) -> str:
     outcome = "replaced" if result.is_changed else "was already replaced (to move it again, give --file)"
     lines = [f"volume {result.name} at {result.site} {outcome}: {result.file}, {result.state}"]
     if result.old not in (None, result.file):
@@ -312,12 +318,12 @@ COMMANDS = [
         replaced_options=_SIZE_ADVICE,
     ),
     array_command(
-        VOLUME_REPLACE,
+        VOLUME_MOVE,
         "move one site's replica to a new disk, or replace a failed disk",
-        _format_replaced,
-        _add_replace_arguments,
-        _build_replace_request,
-        epilog=_REPLACE_EPILOG,
+        _format_moved,
+        _add_move_arguments,
+        _build_move_request,
+        epilog=_MOVE_EPILOG,
     ),
     VERIFY,
     array_command(

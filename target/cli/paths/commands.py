@@ -12,7 +12,7 @@ from storage_model.errors import UserError
 from storage_model.management.backup import BACKUP_PROMOTE, BACKUP_RESTORE
 from storage_model.management.command import DRY_RUN
 from storage_model.management.configuration import POOL_PREFIX, RELOAD, STORE_SET
-from storage_model.management.stores import VOLUME_REPLACE
+from storage_model.management.stores import VOLUME_MOVE
 from storage_model.management.volumes import VOLUME_ADD, VOLUME_REMOVE
 from storage_model.protocol.management import JsonObject
 from target.cli.command import print_error
@@ -59,7 +59,7 @@ def _list_restore_needs(account: Account, request: JsonObject) -> list[Need]:
 
 _NEEDS: dict[str, Callable[[Account, JsonObject], list[Need]]] = {
     VOLUME_ADD.name: _list_volume_needs,
-    VOLUME_REPLACE.name: partial(_list_volume_needs, has_size=True),
+    VOLUME_MOVE.name: partial(_list_volume_needs, has_size=True),
     VOLUME_REMOVE.name: lambda account, request: [],  # so that its grant has ended when it returns
     STORE_SET.name: _list_store_needs,
     BACKUP_RESTORE.name: _list_restore_needs,

@@ -10,7 +10,7 @@ from storage_model.management.catalog import ApiToken, Catalog, Host, Reconfigur
 from storage_model.process.locations import SECRETS_DIRECTORY
 from target.management.execution.context import Context, PeerSession, PeerUnavailable, Site, Wait
 from target.management.reconcile.revocations import publish_outline
-from target.management.reconcile.shared_catalog import HOSTS, Progress
+from target.management.reconcile.shared_catalog import HOSTS, PassResult
 from target.replication.link.interface import LinkDown
 from target.replication.witness.registers import StoreUnreachable
 from target.state.site_files import CATALOG_FILE
@@ -113,7 +113,9 @@ class CatalogChange:
     def _find_busy_site(self, subjects: tuple[str, ...]) -> str:
         """Return a site that has not applied ``subjects`` yet, or "". Raises the errors of :meth:`commit`."""
         shared, busy = self.context.catalog, ""
-        progress: list[Progress | None] = [shared.progress if shared.progress.digest == shared.version.digest else None]
+        progress: list[PassResult | None] = [
+            shared.progress if shared.progress.digest == shared.version.digest else None
+        ]
         if self.peer is not None:
             if self.peer.is_closed:
                 raise Unfinished(

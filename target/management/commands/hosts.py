@@ -34,7 +34,7 @@ from storage_model.management.hosts import (
     expand_short_name,
 )
 from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.rules import Inventory, check_change
+from storage_model.management.rules import SiteInventory, check_change
 from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.address import peer_address, split_address
 from storage_model.options.secret import make_secret
@@ -61,7 +61,7 @@ _SECRET_BYTES = 12  # 16 characters, the longest secret that Windows accepts
 class _SiteFacts(Message, frozen=True):
     """The state of one site. ``paths`` has the volumes that hosts can use."""
 
-    inventory: Inventory
+    inventory: SiteInventory
     paths: HostPaths
     rule_count: int
     logged_in: tuple[str, ...]

@@ -44,7 +44,7 @@ from target.array.reload import Reloader
 from target.configuration.derivation import derive_access_rules, derive_witness
 from target.configuration.volumes import Pending
 from target.management.reconcile.revocations import watch_witness
-from target.management.reconcile.shared_catalog import HOSTS, WITNESS, Progress, SharedCatalog
+from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResult, SharedCatalog
 from target.management.reconcile.site_volume import SiteVolume
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
@@ -104,7 +104,7 @@ class Reconciler:
             if await self._attempt(subject, work, problems):
                 waiting.append(subject)
             await asyncio.sleep(0)  # a pass over many volumes must not delay host I/O
-        progress = Progress(version.digest, tuple(waiting), dict(problems))
+        progress = PassResult(version.digest, tuple(waiting), dict(problems))
         if progress != catalog.progress:
             self._array.publish_health()  # first, so that the peer's health is current when a command returns there
         catalog.progress = progress

@@ -32,11 +32,11 @@ CATALOG = "catalog"
 """The RPC method of the exchange."""
 EXCHANGE_SECONDS = 10.0
 HOSTS = "hosts"
-"""The subject of a ``Progress`` for all hosts together. ``name_volume`` returns those of the volumes."""
+"""The subject of a ``PassResult`` for all hosts together. ``name_volume`` returns those of the volumes."""
 WITNESS = "witness"
 
 
-class Progress(Message, frozen=True):
+class PassResult(Message, frozen=True):
     """The result of a reconciler's latest pass, which worked on the version ``digest``."""
 
     digest: str = ""
@@ -50,7 +50,7 @@ class _Report(Message, frozen=True):
     sequence: int
     """A number that increases with each report of its sender, because a call and a reply can overtake each other."""
     digest: str
-    progress: Progress
+    progress: PassResult
     version: CatalogVersion | None = None
 
 
@@ -82,14 +82,14 @@ class SharedCatalog:
         self._saving = asyncio.Lock()
         self._sequence = count()
         self._received: tuple[RpcConnection, _Report] | None = None
-        self._acknowledged: tuple[RpcConnection, str, Progress] | None = None
+        self._acknowledged: tuple[RpcConnection, str, PassResult] | None = None
         self.version = files.load_catalog()
-        self.progress = Progress()
+        self.progress = PassResult()
         array.remote.catalog = self.version.catalog
         self.has_news = array.remote.has_connected
 
     @property
-    def peer_progress(self) -> Progress | None:
+    def peer_progress(self) -> PassResult | None:
         """The progress of the connected peer, or None unless it has completed a pass on this array's version."""
         report = self._find_peer_report()
         return report.progress if report is not None and report.progress.digest == self.version.digest else None

@@ -18,7 +18,7 @@ from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
-from target.configuration.site_record import Peer, Setup, Store
+from target.configuration.site_record import PeerRecord, Setup, Store
 from target.configuration.volumes import check_name
 from target.management.commands.site import accept_replacement, check_can_rebuild
 from target.management.execution.context import Context
@@ -212,7 +212,7 @@ class JoinService:
         config = context.array.config
         if config.remote_copy is not None and not is_trusted:
             await accept_replacement(context)
-        peer = Peer(request.site, split_address(request.address), (request.certificate,))
+        peer = PeerRecord(request.site, split_address(request.address), (request.certificate,))
         async with self._listening:
             if config.remote_copy is None:  # the new link may need the address
                 await self._server.listen_on(None)

@@ -22,7 +22,7 @@ from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.protocol.management import JsonObject
 from target.configuration.derivation import check_catalog
-from target.configuration.site_record import Peer, Setup, SiteRecord, Store, VolumeRecord
+from target.configuration.site_record import PeerRecord, Setup, SiteRecord, Store, VolumeRecord
 from target.configuration.volumes import check_name
 from target.management.reconcile.stores import choose_unused_store, make_relative
 from target.management.setup.site_directory import Joins, SiteDirectory, digest
@@ -195,7 +195,7 @@ class JoinReply(Message, frozen=True):
 
     def apply_to(self, record: SiteRecord, token: JoinToken, stores: Mapping[str, Store]) -> SiteRecord:
         """Return the record of the joined site. ``stores`` is the result of :meth:`choose_stores`."""
-        peer = Peer(token.issuer, token.address, (self.certificate,))
+        peer = PeerRecord(token.issuer, token.address, (self.certificate,))
         for name, volume in self.volumes.items():
             if name not in record.volumes:  # otherwise this repeats a join, or the reconciler reports the conflict
                 record = record.with_volume(name, replace(volume, store=stores[name]))

@@ -20,7 +20,7 @@ from target.network.dialer import WrongServer, dial
 from target.network.tls import create_context
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import Endpoint, StoreUnreachable
+from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import USER
 
 _TEST_KEY = "pairvol/test/init"
@@ -83,7 +83,7 @@ def check_built_in_witness(token: WitnessToken, settings: WitnessSettings) -> No
     tls = create_context(is_server=False, trusted=settings.ca)
     credentials = Credentials(tls, USER, Secret(token.password.encode()))
     fix = "see the log of pairvol witness serve, and compare the token with that of pairvol witness token"
-    asyncio.run(_check([Endpoint(*token.address, tls=True)], credentials, fix))
+    asyncio.run(_check([WitnessEndpoint(*token.address, tls=True)], credentials, fix))
 
 
 def check_etcd(config: WitnessConfig) -> None:
@@ -93,7 +93,7 @@ def check_etcd(config: WitnessConfig) -> None:
     asyncio.run(_check(config.endpoints, Credentials(tls, config.user, password), fix))
 
 
-async def _check(endpoints: Sequence[Endpoint], credentials: Credentials, fix: str) -> None:
+async def _check(endpoints: Sequence[WitnessEndpoint], credentials: Credentials, fix: str) -> None:
     async with Etcd(endpoints, credentials) as client:
         try:
             await client.compare_and_swap(_TEST_KEY, await client.read(_TEST_KEY), secrets.token_hex(8))

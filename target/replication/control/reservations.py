@@ -37,7 +37,7 @@ from storage_model.reservations.replicated import (
     translate_ports,
 )
 from storage_model.reservations.request import PrOutRequest, Scsi2Action
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_persistent_reservation import TransportId
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import HoldTimedOut, MediumFailure, OutcomeUnknown, VolumeError
@@ -239,7 +239,7 @@ class PairReservations:
         aborts_done = self._local_requests.get((request.requester, request.tag))
         if aborts_done is None:
             return False
-        if request.service_action is PersistentReserveOut.PREEMPT_AND_ABORT:
+        if request.service_action is PrOutAction.PREEMPT_AND_ABORT:
             if not self._replica.is_leader:
                 return False  # only the leader learns when the preempted commands have ended at both arrays
             await aborts_done.wait()
@@ -338,7 +338,7 @@ class PairReservations:
         committed, change = self.record.committed, self._evaluate(request)
         if change is None:
             return None
-        aborts = change.preempted if request.service_action is PersistentReserveOut.PREEMPT_AND_ABORT else frozenset()
+        aborts = change.preempted if request.service_action is PrOutAction.PREEMPT_AND_ABORT else frozenset()
         effects = ReservationEffects(request.requester, request.tag, change.attentions, aborts)
         if change.state is committed.state:
             return ReservationProposal(committed, committed.version, effects)

@@ -12,7 +12,7 @@ from typing import NamedTuple, Self
 
 from target.replication.witness.cluster import Cluster
 from target.replication.witness.member import NOT_ETCD_MESSAGE, Credentials, Document, EtcdMember
-from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
+from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessEndpoint
 from target.runtime.batching import Batcher
 
 _MAX_READS = 128
@@ -35,7 +35,7 @@ class _Create(NamedTuple):
 class Etcd:
     """A ``KeyValueStore`` on an etcd cluster. It connects on first use; ``async with`` closes it."""
 
-    def __init__(self, endpoints: Sequence[Endpoint], credentials: Credentials | None = None) -> None:
+    def __init__(self, endpoints: Sequence[WitnessEndpoint], credentials: Credentials | None = None) -> None:
         self._credentials = credentials or Credentials()
         members = [EtcdMember(endpoint, self._credentials) for endpoint in dict.fromkeys(endpoints)]
         self._cluster = Cluster(members, _read_at_member)

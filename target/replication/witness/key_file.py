@@ -38,7 +38,7 @@ _SCHEMA = """
 """
 
 
-class KeyFile:
+class KeyDatabase:
     """The keys, in memory and in an SQLite database that stays locked until :meth:`close`. All methods block."""
 
     def __init__(self, directory: Path) -> None:

@@ -28,7 +28,7 @@ from storage_model.pair.timeouts import (
     WITNESS_REQUEST_TIMEOUT_SECONDS,
     WITNESS_RESOLVE_TIMEOUT_SECONDS,
 )
-from target.replication.witness.registers import Endpoint, StoreUnreachable
+from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
 
 _NUMERIC = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
 
@@ -133,7 +133,7 @@ class _Connector(aiohttp.TCPConnector):
 class EtcdMember:
     """One etcd member, to which requests are sent one at a time over one persistent connection."""
 
-    def __init__(self, endpoint: Endpoint, credentials: Credentials) -> None:
+    def __init__(self, endpoint: WitnessEndpoint, credentials: Credentials) -> None:
         self.endpoint = endpoint
         self._was_refused = False
         self.error: str | None = None
@@ -255,7 +255,7 @@ def _parse_response(status: int, text: bytes) -> Document:
     raise _Rejected(f"{NOT_ETCD_MESSAGE}: HTTP status {status}")
 
 
-def _describe(error: Exception, endpoint: Endpoint) -> str:
+def _describe(error: Exception, endpoint: WitnessEndpoint) -> str:
     """Return the cause of a failed request in one line, for the operator."""
     match error:
         case _Rejected():

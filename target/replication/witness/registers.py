@@ -578,7 +578,7 @@ class ReplaceableWitness:
             self._closing.add(create_task(client.close()))
 
 
-class Endpoint(NamedTuple):
+class WitnessEndpoint(NamedTuple):
     """The host and port of an etcd member. ``tls`` selects HTTPS."""
 
     host: str

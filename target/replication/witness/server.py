@@ -22,7 +22,7 @@ from storage_model.options.address import Address
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from target.network.http import HttpError, HttpServerStream
 from target.network.listener import Client, Listener
-from target.replication.witness.key_file import KeyFile
+from target.replication.witness.key_file import KeyDatabase
 from target.replication.witness.transactions import Code, Document, RequestError, execute
 
 log = logging.getLogger("pairvol.witness")
@@ -71,7 +71,7 @@ class WitnessServer:
         """The address to listen on. After :meth:`start` it contains the port that was bound, which a restart reuses."""
         self._directory = directory
         self._credentials = credentials
-        self._file: KeyFile
+        self._file: KeyDatabase
         self._is_running = False
         self._listener = Listener("witness", self._serve, self._get_context)
         self._lock = asyncio.Lock()
@@ -86,7 +86,7 @@ class WitnessServer:
 
     async def start(self) -> None:
         """Load the keys and listen. Raises UserError."""
-        self._file = await asyncio.to_thread(KeyFile, self._directory)
+        self._file = await asyncio.to_thread(KeyDatabase, self._directory)
         try:
             self.address = await self._listener.listen(self.address)
         except OSError as error:

@@ -10,7 +10,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationChange
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.reservations.request import PrOutRequest
-from storage_model.standards.scsi_cdb import PersistentReserveIn, PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrInAction, PrOutAction
 from storage_model.standards.scsi_persistent_reservation import (
     MAXIMUM_LIST_LENGTH,
     FullStatus,
@@ -45,20 +45,20 @@ async def persistent_reserve_in(context: CommandContext) -> TaskOutcome:
             raise map_pair_refusal(refused) from None
     if lu.reservation.scsi2_holder is not None:
         return reservation_conflict(context)
-    return context.data_in(_build_report(context, PersistentReserveIn(cdb[1] & 0x1F)), cdb[7] << 8 | cdb[8])
+    return context.data_in(_build_report(context, PrInAction(cdb[1] & 0x1F)), cdb[7] << 8 | cdb[8])
 
 
-def _build_report(context: CommandContext, action: PersistentReserveIn) -> bytes:
+def _build_report(context: CommandContext, action: PrInAction) -> bytes:
     state = context.lu.reservation.persistent
     match action:
-        case PersistentReserveIn.READ_KEYS:
+        case PrInAction.READ_KEYS:
             return encode_keys(state.generation, (registration.key for registration in state.registrations.values()))
-        case PersistentReserveIn.READ_RESERVATION:
+        case PrInAction.READ_RESERVATION:
             kind = state.reservation_type
             return encode_reservation(state.generation, None if kind is None else (state.holder_key, kind))
-        case PersistentReserveIn.READ_FULL_STATUS:
+        case PrInAction.READ_FULL_STATUS:
             return encode_full_status(state.generation, _build_full_status(state, _list_target_ports(context)))
-        case PersistentReserveIn.REPORT_CAPABILITIES:
+        case PrInAction.REPORT_CAPABILITIES:
             return _build_capabilities(context)
 
 
@@ -128,7 +128,7 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
             raise invalid_parameter(aptpl_byte)
         await _apply_change(context, request.service_action, change)
         unit.establish_attentions(change.attentions)
-        aborts = request.service_action is PersistentReserveOut.PREEMPT_AND_ABORT
+        aborts = request.service_action is PrOutAction.PREEMPT_AND_ABORT
         aborts_ended = unit.abort(change.preempted, task.nexus, task.tag) if aborts else None
     if aborts_ended is not None:
         await aborts_ended.wait()
@@ -143,7 +143,7 @@ def _parse_request(context: CommandContext) -> PrOutRequest:
     return PrOutRequest(
         task.nexus,
         task.tag,
-        PersistentReserveOut(cdb[1] & 0x1F),
+        PrOutAction(cdb[1] & 0x1F),
         cdb[2],
         bytes(context.parameter_list(length)),
         _list_target_ports(context),

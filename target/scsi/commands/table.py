@@ -13,8 +13,8 @@ from storage_model.standards.scsi_cdb import (
     MaintenanceIn,
     MaintenanceOut,
     OperationCode,
-    PersistentReserveIn,
-    PersistentReserveOut,
+    PrInAction,
+    PrOutAction,
     ServiceActionIn16,
     cdb_length,
 )
@@ -52,10 +52,10 @@ _REPORT_OPCODES = MaintenanceIn.REPORT_SUPPORTED_OPERATION_CODES
 _REPORT_FUNCTIONS = MaintenanceIn.REPORT_SUPPORTED_TASK_MANAGEMENT_FUNCTIONS
 
 _WITH_SCOPE_AND_TYPE = (
-    PersistentReserveOut.RESERVE,
-    PersistentReserveOut.RELEASE,
-    PersistentReserveOut.PREEMPT,
-    PersistentReserveOut.PREEMPT_AND_ABORT,
+    PrOutAction.RESERVE,
+    PrOutAction.RELEASE,
+    PrOutAction.PREEMPT,
+    PrOutAction.PREEMPT_AND_ABORT,
 )
 """The service actions that use the SCOPE and TYPE fields. All others ignore them (SPC-4 table 216)."""
 
@@ -210,7 +210,7 @@ _RESERVATION = (
             _STATUS,
             action=action,
         )
-        for action in PersistentReserveIn
+        for action in PrInAction
     ),
     # The handler detects conflicts with a persistent reservation, by nexus and key (SPC-4 table 66).
     *(
@@ -224,7 +224,7 @@ _RESERVATION = (
             action=action,
             ignored="" if action in _WITH_SCOPE_AND_TYPE else "00 ff",
         )
-        for action in PersistentReserveOut
+        for action in PrOutAction
     ),
 )
 

@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.pair_client import PairRefused, send_pair_control
+from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -120,7 +120,7 @@ class Operator:
         try:
             await send_pair_control(port, volume.lun, command, b"", _SECONDS)
             answer = Answer.DONE
-        except PairRefused as refused:
+        except PairCommandFailed as refused:
             if refused.sense is not None and refused.sense.sense_key == SenseKey.ILLEGAL_REQUEST:
                 answer = Answer.REFUSED
             raise
@@ -174,7 +174,7 @@ class Operator:
             try:
                 await self._name(site, volume, PairOut.RESYNC, status, good)
                 return
-            except PairRefused as refused:
+            except PairCommandFailed as refused:
                 if refused.refusal is not Refusal.INCONSISTENT:
                     raise
 

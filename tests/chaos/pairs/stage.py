@@ -13,13 +13,13 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import STATUS_SECONDS, SiteArray, TwoSites
 from storage_model.protocol.pair_status import PairStatus
 from target.faults.proxy import CutMode
-from target.harness.arrays import Array, Portal, Shim
+from target.harness.arrays import ArrayProgram, NamedTarget, Shim
 from target.harness.processes import ChildProcess, ProcessFailed, free_port
 from tests.chaos.pairs.volumes import VOLUMES, PairedVolume
 from tests.simulation.arrays import IQN
 from tests.simulation.clients import Client
 
-ARRAY = (Array.module,)
+ARRAY = (ArrayProgram.module,)
 """The module that runs as the array, followed by its first arguments."""
 _OPERATOR = "iqn.2026-11.org.pairvol:admin"
 
@@ -28,8 +28,8 @@ class _Array(SiteArray):
     """An array with the target name that the simulator's clients use at both sites."""
 
     @property
-    def portal(self) -> Portal:
-        return Portal(super().portal.address, IQN)
+    def portal(self) -> NamedTarget:
+        return NamedTarget(super().portal.address, IQN)
 
 
 class Site:

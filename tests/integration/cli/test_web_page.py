@@ -21,7 +21,7 @@ from scripts.harness.sites import SiteArray, TwoSites
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import free_port, running
 from target.harness.waiting import wait_until
 from target.management.services.web.load_history import SAMPLE_SECONDS
@@ -169,7 +169,7 @@ async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_pa
 async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path, browser: Browser) -> None:
     address = f"127.0.0.1:{free_port()}"
     options = "--portal=127.0.0.1:0", "--volume=4MiB", f"--http={address}", f"--state-dir={tmp_path / 'state'}"
-    array = await Array(tmp_path, *options, name="array").start()
+    array = await ArrayProgram(tmp_path, *options, name="array").start()
     try:
         await browser.call("Page.navigate", url=f"http://{address}/")
         await check_page(browser, "single", "good", "HEALTHY", "Serving hosts: 1 of 1 volume", "array starting")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from target.faults import write_cache
 from target.harness.waiting import wait_until
 from target.testing import (
@@ -105,8 +105,8 @@ def test_write_cache_does_not_change_the_supported_commands(iscsi_array_factory:
 
 def test_power_cut_clears_reservations_and_reports_a_power_on(iscsi_array: IscsiArray) -> None:
     disk = iscsi_array.device(host="a")
-    reserve_out(disk, PersistentReserveOut.REGISTER, new_key=1)
-    assert reserve_out(disk, PersistentReserveOut.RESERVE, 1).is_good
+    reserve_out(disk, PrOutAction.REGISTER, new_key=1)
+    assert reserve_out(disk, PrOutAction.RESERVE, 1).is_good
     cycle_power(iscsi_array)
     other = iscsi_array.device(host="b", clear_unit_attention=False)
     assert other.send(TEST_UNIT_READY).sense == "6/29/00" and other.send(RESERVE_6).is_good

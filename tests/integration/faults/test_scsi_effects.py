@@ -8,7 +8,7 @@ import pytest
 from storage_model.faults.fault import MAX_FAULTS
 from storage_model.faults.requests import COMMANDS
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOut
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import CommandRow, DataDirection
 from target.testing import (
@@ -185,12 +185,12 @@ def test_fault_does_not_bypass_a_reservation(iscsi_array: IscsiArray, disk: Devi
 def test_held_write_of_a_preempted_host_is_not_executed(iscsi_array: IscsiArray, disk: Device) -> None:
     other = iscsi_array.device(host="b")
     for key, device in enumerate((disk, other), 1):
-        assert reserve_out(device, PersistentReserveOut.REGISTER, new_key=key).is_good
-    assert reserve_out(disk, PersistentReserveOut.RESERVE, 1).is_good
+        assert reserve_out(device, PrOutAction.REGISTER, new_key=key).is_good
+    assert reserve_out(disk, PrOutAction.RESERVE, 1).is_good
     with iscsi_array.hold(on="write", host="a") as held:
         late = disk.submit(write_cdb(0), write=b"x" * 512)
         held.wait()
-        assert reserve_out(other, PersistentReserveOut.PREEMPT, 2, 1).is_good
+        assert reserve_out(other, PrOutAction.PREEMPT, 2, 1).is_good
     assert late.result().status is ScsiStatus.RESERVATION_CONFLICT and read_letters(other) == b"\0"
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from initiator_shim.arbitration import arbitrate
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused, send_pair_control
+from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME, PairControlOut, PairOption, PairOut, encode_claim
@@ -69,7 +69,7 @@ async def is_allowed(
     claim = encode_claim(ITNexus(claimant, ISID)) if claimant else b""
     try:
         await send_pair_control(session, lun, PairControlOut(action, options, None, 0, len(claim)), claim, 30)
-    except PairRefused as refused:
+    except PairCommandFailed as refused:
         if refused.refusal is not Refusal.NOT_ADMIN:
             raise
         return False

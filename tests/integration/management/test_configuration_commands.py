@@ -13,7 +13,7 @@ import pytest
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from target.cli.main import main
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import free_port, running
 from tests.support.management import local_cli, manage
 
@@ -30,14 +30,14 @@ SECOND_VOLUME = '[[volumes]]\nname = "log"\nsize = "2MiB"\n'
 
 
 @pytest.fixture
-async def array(tmp_path: Path) -> AsyncIterator[Array]:
+async def array(tmp_path: Path) -> AsyncIterator[ArrayProgram]:
     (tmp_path / "site.toml").write_text(CONFIG)
-    array = await Array(tmp_path, "--config", str(tmp_path / "site.toml"), name="array").start()
+    array = await ArrayProgram(tmp_path, "--config", str(tmp_path / "site.toml"), name="array").start()
     yield array
     await array.stop()
 
 
-async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: Array, tmp_path: Path) -> None:
+async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: ArrayProgram, tmp_path: Path) -> None:
     state, file = tmp_path / "state", tmp_path / "site.toml"
     file.write_text(CONFIG.replace("1MiB", "3MiB") + SECOND_VOLUME)
     changes = 'volume db: size: "1MiB" -> "3MiB"\nvolume log: added\nberlin: configuration reloaded\n'
@@ -49,7 +49,9 @@ async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: A
     assert [(volume["name"], volume["size"]) for volume in shown["volumes"]] == [("db", "3MiB"), ("log", "2MiB")]
 
 
-async def test_commands_extend_the_file_and_the_socket_ignores_access_rules(array: Array, tmp_path: Path) -> None:
+async def test_commands_extend_the_file_and_the_socket_ignores_access_rules(
+    array: ArrayProgram, tmp_path: Path
+) -> None:
     state = tmp_path / "state"
     assert stat.S_IMODE((state / "admin.sock").stat().st_mode) == 0o600
     with pytest.raises(UserError, match="no command '/v1/format'"):
@@ -65,7 +67,7 @@ async def test_commands_extend_the_file_and_the_socket_ignores_access_rules(arra
     assert stopped.status == 3 and "no array is running" in stopped.error
 
 
-async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: Array, tmp_path: Path) -> None:
+async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: ArrayProgram, tmp_path: Path) -> None:
     state, file = tmp_path / "state", tmp_path / "site.toml"
     file.write_text(CONFIG + SECOND_VOLUME)
     await manage(state, "config reload")
@@ -87,7 +89,7 @@ async def site(tmp_path: Path) -> AsyncIterator[ManagedSite]:
         yield site
 
 
-async def test_command_does_not_change_hand_written_portals(array: Array, tmp_path: Path) -> None:
+async def test_command_does_not_change_hand_written_portals(array: ArrayProgram, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"the portals are set in .*site\.toml; edit them there"):
         await manage(tmp_path / "state", "site set --portal", addresses=["127.0.0.2:3260"])
 
@@ -142,7 +144,7 @@ async def test_portal_set_moves_the_listener_and_keeps_the_sessions(site: Manage
     session.close()
 
 
-async def test_path_that_is_not_utf_8_is_refused(array: Array, tmp_path: Path) -> None:
+async def test_path_that_is_not_utf_8_is_refused(array: ArrayProgram, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="not valid UTF-8"):
         await manage(tmp_path / "state", "volume add", name="log", size="1M", file=f"{tmp_path}/caf\udce9.img")
 
@@ -156,7 +158,7 @@ def test_array_does_not_start_on_a_directory_that_was_never_set_up(
 
 
 @pytest.mark.slow
-async def test_reload_that_takes_a_volume_from_a_host_needs_force(array: Array, tmp_path: Path) -> None:
+async def test_reload_that_takes_a_volume_from_a_host_needs_force(array: ArrayProgram, tmp_path: Path) -> None:
     state, host = tmp_path / "state", "iqn.2026-11.org.example:host"
     session = await array.connect(host)
     await session.execute(0, bytes.fromhex("120183004000"), data_in_length=64)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from initiator_shim.pair_client import PairRefused, send_pair_control
+from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from initiator_shim.pyscsi_commands import Reserve6
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
@@ -38,7 +38,7 @@ async def run_commands(berlin: SiteArray, paris: SiteArray) -> None:
     admin, remote = await connect_admin(berlin.state), await paris.connect(OPERATOR)
     await send_pair_control(admin, 0, PairControlOut(PairOut.CREATE, PairOption.NO_COPY), b"", TIMEOUT_SECONDS)
     await manage(berlin.state, "config reload")
-    with pytest.raises(PairRefused):
+    with pytest.raises(PairCommandFailed):
         await send_pair_control(remote, 1, PairControlOut(PairOut.SPLIT), b"", TIMEOUT_SECONDS)
     await asyncio.gather(admin.logout(), remote.logout())
 

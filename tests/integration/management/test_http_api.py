@@ -13,7 +13,7 @@ import pytest
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
 from storage_model.protocol.management import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.waiting import wait_until
 from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
 from target.network.http import HttpClientStream
@@ -23,7 +23,7 @@ from tests.support.management import local_cli, manage
 @pytest.fixture
 async def state(tmp_path: Path) -> AsyncIterator[Path]:
     options = "--portal", "127.0.0.1:0", "--volume", "1MiB", "--state-dir", str(tmp_path / "state")
-    array = await Array(tmp_path, *options, name="array").start()
+    array = await ArrayProgram(tmp_path, *options, name="array").start()
     yield tmp_path / "state"
     await array.stop()
 

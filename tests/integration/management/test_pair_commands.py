@@ -15,7 +15,7 @@ from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag, VerifyState
-from target.harness.processes import Completed
+from target.harness.processes import ProcessResult
 from target.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
@@ -39,7 +39,7 @@ class Sites(PairOfArrays):
     def at(self, site: str) -> ArrayUnderTest:
         return {"berlin": self.a, "paris": self.b}[site]
 
-    async def run(self, site: str, line: str) -> Completed:
+    async def run(self, site: str, line: str) -> ProcessResult:
         return await local_cli(self.at(site).state, "pair", *line.split())
 
     async def succeed(self, site: str, line: str) -> str:
@@ -47,7 +47,7 @@ class Sites(PairOfArrays):
         assert status == 0, error
         return output
 
-    async def change_nothing(self, site: str, line: str) -> Completed:
+    async def change_nothing(self, site: str, line: str) -> ProcessResult:
         """Run a command that must leave the roles, states, epochs and data of both sites as they are."""
         before = await self._describe()
         result = await self.run(site, line)

@@ -6,18 +6,18 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from scripts.harness.managed_sites import run_module
-from target.harness.arrays import Array
-from target.harness.processes import Completed
+from target.harness.arrays import ArrayProgram
+from target.harness.processes import ProcessResult
 
 OPTIONS = "--portal", "127.0.0.1:0", "--volume", "1MiB"
 
 
-async def reload_at(port: int) -> Completed:
+async def reload_at(port: int) -> ProcessResult:
     return await run_module("target", "-a", f"iscsi://127.0.0.1:{port}", "config", "reload", "--json")
 
 
 async def test_portal_leads_to_the_admin_socket_only_if_that_belongs_to_the_same_array(tmp_path: Path) -> None:
-    array, other = (Array(tmp_path, *OPTIONS, "--state-dir", str(tmp_path / name), name=name) for name in "ab")
+    array, other = (ArrayProgram(tmp_path, *OPTIONS, "--state-dir", str(tmp_path / name), name=name) for name in "ab")
     has_relayed = asyncio.Event()
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -44,7 +44,7 @@ async def test_portal_leads_to_the_admin_socket_only_if_that_belongs_to_the_same
 
 async def test_host_does_not_learn_the_state_directory(tmp_path: Path) -> None:
     options = *OPTIONS, "--state-dir", str(tmp_path / "a"), "--access", "initiator=*"
-    array = await Array(tmp_path, *options, name="array").start()
+    array = await ArrayProgram(tmp_path, *options, name="array").start()
     try:
         refused = await reload_at(array.port)
     finally:

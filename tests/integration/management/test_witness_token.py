@@ -19,7 +19,7 @@ from storage_model.options.address import Address
 from storage_model.options.token import WitnessToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
-from target.harness.processes import ChildProcess, Completed, free_port, run_to_end
+from target.harness.processes import ChildProcess, ProcessResult, free_port, run_to_end
 from target.harness.waiting import wait_until
 from tests.support.idle_clients import idle_http_clients
 
@@ -33,7 +33,7 @@ async def witness(tmp_path: Path) -> AsyncIterator[SecureWitnessProcess]:
         yield witness
 
 
-async def pairvol(line: str) -> Completed:
+async def pairvol(line: str) -> ProcessResult:
     return await run_to_end([*PAIRVOL, *line.split()], DEADLINE)
 
 

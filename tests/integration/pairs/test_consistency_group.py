@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -133,13 +133,13 @@ async def test_sigkill_during_create_or_delete_leaves_all_pairs_or_none(tmp_path
 async def test_group_is_created_and_deleted_atomically(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, *sixteen()) as arrays:
         await arrays.b.control(3, PairOut.CREATE)
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await arrays.a.control(0, PairOut.CREATE, GROUP)
         assert refused.value.refusal is Refusal.ALREADY_PAIRED
         assert [status.epoch for status in await statuses(arrays.a)] == [0, 0, 0, 1, *[0] * 12]
         await arrays.a.control(3, PairOut.DELETE, GROUP)
         await arrays.cut()
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await arrays.b.control(0, PairOut.CREATE, GROUP)
         assert refused.value.refusal is Refusal.PEER_UNREACHABLE
         await arrays.restore_link()
@@ -165,7 +165,7 @@ async def test_size_mismatch_of_one_volume_prevents_creating_the_group(tmp_path:
         await arrays.b.start()
         await arrays.linked()
         for array in (arrays.a, arrays.b):
-            with pytest.raises(PairRefused) as refused:
+            with pytest.raises(PairCommandFailed) as refused:
                 await array.control(0, PairOut.CREATE, GROUP)
             assert refused.value.refusal is Refusal.VOLUMES_DIFFER
         assert "pair data01 refused, so no pair of group db was changed" in arrays.a.log

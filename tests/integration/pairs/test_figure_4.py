@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SERIALS
 from storage_model.nexus import ITNexus
@@ -83,7 +83,7 @@ async def test_resync_and_swap_resync_end_as_in_figure_4(
             assert (await own.status(0)).epoch == before + 1
             assert (await own.until(0, PairState.PAIR)).role is PairRole.P_VOL
             return
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await own.control(0, command)
         assert refused.value.refusal is not None
         assert (refused.value.refusal.sense_key, refused.value.refusal.asc_ascq) == answer
@@ -105,7 +105,7 @@ async def test_race_out_of_psus_has_one_winner(tmp_path: Path, first: str) -> No
             claim = ITNexus(f"iqn.2026-11.org.pairvol:host-{array.site}", b"\0\2\x3d\0\0\1")
             try:
                 await array.control(0, verb, claim=claim)
-            except PairRefused:
+            except PairCommandFailed:
                 return False
             return True
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState, Refusal
@@ -35,7 +35,7 @@ async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_d
         reason = "is not the one that array 30096 shares pairs with"
         await wait_until(lambda: reason in arrays.a.log, what="the reason in the log of array A")
         await wait_until(lambda: reason in arrays.b.log, what="the reason in the log of array B")
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await arrays.b.control(0, PairOut.SWAP_RESYNC)
         assert refused.value.refusal is Refusal.PEER_UNREACHABLE
         await arrays.b.control(0, PairOut.DELETE, PairOption.FORCE)
@@ -178,7 +178,7 @@ async def create_refusal(array: ArrayUnderTest, options: PairOption) -> Refusal 
     """Return the refusal of a create, once the arrays have caught up with each other."""
 
     async def attempt() -> Refusal | None:
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await array.control(0, PairOut.CREATE, options)
         return refused.value.refusal if refused.value.refusal is not Refusal.PEER_UNREACHABLE else None
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -44,7 +44,7 @@ async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replace
             assert sense_of(await b.read(lun, 7)) == sense_of(await b.execute(lun, bytes(6))) == NEEDS_OPERATOR
             assert await describe(b, lun) == before[lun] and not file.exists()
         assert (await b.status(0)).host_service is HostService.OFFLINE
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await b.control(0, PairOut.DELETE, PairOption.FORCE)
         assert refused.value.refusal is Refusal.OFFLINE
         for file in files:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
@@ -69,7 +69,7 @@ async def test_swap_refused_when_both_sides_were_written(arrays: PairOfArrays) -
     await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
     assert (await arrays.a.write(0, 1, block("A's"))).status == 0
     assert (await arrays.b.write(0, 2000, block("B's"))).status == 0
-    with pytest.raises(PairRefused) as refused:
+    with pytest.raises(PairCommandFailed) as refused:
         await arrays.b.control(0, PairOut.SWAP_RESYNC)
     assert refused.value.refusal is Refusal.BOTH_WRITTEN
     await arrays.b.control(0, PairOut.SWAP_RESYNC, PairOption.GOOD_S_VOL)
@@ -100,7 +100,7 @@ async def test_expected_epoch_makes_a_verb_conditional(arrays: PairOfArrays) -> 
     await arrays.a.control(0, PairOut.RESYNC, epoch=read)
     await arrays.a.until(0, PairState.PAIR)
     await arrays.a.control(0, PairOut.SPLIT)
-    with pytest.raises(PairRefused) as refused:
+    with pytest.raises(PairCommandFailed) as refused:
         await arrays.a.control(0, PairOut.RESYNC, epoch=read)
     assert refused.value.refusal is Refusal.EPOCH_CHANGED
     assert (await arrays.a.status(0)).state is PairState.PSUS
@@ -112,7 +112,7 @@ async def test_link_loss_gives_psue_and_reconnection_resyncs(arrays: PairOfArray
     await arrays.a.until(0, PairState.PSUE)
     await arrays.b.until(0, PairState.PSUE)
     assert (await arrays.a.write(0, 50, block("alone"))).status == 0  # fence level never
-    with pytest.raises(PairRefused) as refused:
+    with pytest.raises(PairCommandFailed) as refused:
         await arrays.a.control(0, PairOut.RESYNC)
     assert refused.value.refusal is Refusal.SUSPENDED_BY_ERROR
     await arrays.restore_link()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState, Refusal
@@ -95,7 +95,7 @@ async def test_stale_owner_is_refused(tmp_path: Path) -> None:
         await arrays.a.until(0, PairState.PAIR)
         await arrays.a.control(0, PairOut.SPLIT)
         await host_b.claim()
-        with pytest.raises(PairRefused):
+        with pytest.raises(PairCommandFailed):
             await host_a.claim()
         assert await host_a.write() == CONFLICT
 
@@ -104,7 +104,7 @@ async def test_deleting_an_owned_quorum_pair_requires_force(tmp_path: Path) -> N
     async with armed_quorum(tmp_path) as (arrays, host_a, _):
         await host_a.claim()
         await arrays.a.until(0, PairState.PAIR)
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await arrays.b.control(0, PairOut.DELETE)
         assert refused.value.refusal is Refusal.OWNED
         await arrays.b.control(0, PairOut.DELETE, PairOption.FORCE)
@@ -116,7 +116,7 @@ async def test_operator_may_not_swap_an_owned_quorum_volume(tmp_path: Path) -> N
         await host_a.claim()
         await arrays.a.until(0, PairState.PAIR)
         await arrays.a.control(0, PairOut.SPLIT)
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await arrays.b.control(0, PairOut.SWAP_RESYNC)
         assert refused.value.refusal is Refusal.OWNED
 
@@ -149,7 +149,7 @@ async def test_owner_keeps_the_volume_during_link_loss(tmp_path: Path) -> None:
         await arrays.a.until(0, PairState.PAIR)
         await arrays.b.control(0, PairOut.SPLIT)
         await arrays.cut()
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await host_b.claim()
         assert refused.value.refusal is Refusal.PEER_UNREACHABLE
         await host_a.claim()  # no exception: the owner keeps it
@@ -158,7 +158,7 @@ async def test_owner_keeps_the_volume_during_link_loss(tmp_path: Path) -> None:
         # The claim granted during the link loss is now committed, so the pair is no longer armed.
         for array in (arrays.a, arrays.b):
             assert (await array.until(0, PairState.PAIR)).owner == host_a.nexus
-        with pytest.raises(PairRefused):
+        with pytest.raises(PairCommandFailed):
             await host_b.claim()
         assert arrays.equal()
 
@@ -167,7 +167,7 @@ async def test_unowned_volume_cannot_be_claimed_during_link_loss(tmp_path: Path)
     async with armed_quorum(tmp_path) as (arrays, host_a, host_b):
         await arrays.cut()
         for host in (host_a, host_b):
-            with pytest.raises(PairRefused) as refused:
+            with pytest.raises(PairCommandFailed) as refused:
                 await host.claim()
             assert refused.value.refusal is Refusal.PEER_UNREACHABLE
         await arrays.restore_link()
@@ -199,7 +199,7 @@ async def test_lu_reset_clears_the_reservation_and_moves_no_ownership(tmp_path: 
         assert sense_of(await host_a.session.execute(0, bytes(6)))[0] == 6
         other = await Host.join(arrays.a, "host-a2")
         assert await other.command(RESERVE) == 0  # the SCSI-2 reservation was cleared
-        with pytest.raises(PairRefused):
+        with pytest.raises(PairCommandFailed):
             await other.claim()
         assert await other.write() == CONFLICT
         assert (await arrays.a.status(0)).owner == host_a.nexus
@@ -232,7 +232,7 @@ async def test_claim_is_refused_while_another_nexus_holds_the_unit(tmp_path: Pat
     async with armed_quorum(tmp_path) as (arrays, host_a, _):
         other = await Host.join(arrays.a, "host-a2")
         assert await other.command(RESERVE) == 0
-        with pytest.raises(PairRefused) as refused:
+        with pytest.raises(PairCommandFailed) as refused:
             await host_a.claim()
         assert refused.value.status == CONFLICT
         assert (await arrays.a.status(0)).owner is None

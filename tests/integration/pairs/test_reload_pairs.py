@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
@@ -92,7 +92,7 @@ async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArra
     assert "configuration reloaded" in await reload(a, VOLUME.format(2))
     assert (await a.read(7, 6)).data_in == b"m" * BLOCK
     assert (await a.execute(7, SERIAL_NUMBER, b"", 255)).data_in == disk
-    with pytest.raises(PairRefused, match="pair is not configured"):
+    with pytest.raises(PairCommandFailed, match="pair is not configured"):
         await b.control(7, PairOut.CREATE)
     assert "configuration reloaded" in await reload(b)
     assert (await a.status(0)).state is PairState.PAIR

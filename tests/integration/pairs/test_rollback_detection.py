@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -97,7 +97,7 @@ async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s
     await roll_back(arrays, arrays.a)
     assert sense_of(await arrays.a.read(0, 8)) == MANUAL_INTERVENTION_REQUIRED
     assert sense_of(await arrays.a.write(0, 8, OLD)) == MANUAL_INTERVENTION_REQUIRED
-    with pytest.raises(PairRefused) as refused:
+    with pytest.raises(PairCommandFailed) as refused:
         await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
     assert refused.value.refusal is Refusal.ROLLED_BACK
     await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
@@ -222,7 +222,7 @@ async def test_truncated_and_extended_volume_is_marked_rolled_back(arrays: PairO
     await arrays.a.start()
     await arrays.linked()
     assert sense_of(await arrays.a.read(0, 8000)) == MANUAL_INTERVENTION_REQUIRED
-    with pytest.raises(PairRefused) as refused:
+    with pytest.raises(PairCommandFailed) as refused:
         await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
     assert refused.value.refusal is Refusal.ROLLED_BACK
     await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_S_VOL)
@@ -257,7 +257,7 @@ async def test_create_is_rejected_at_both_arrays_if_fence_levels_differ(tmp_path
         await arrays.b.start()
         await arrays.linked()
         for array in (arrays.a, arrays.b):
-            with pytest.raises(PairRefused) as refused:
+            with pytest.raises(PairCommandFailed) as refused:
                 await array.control(0, PairOut.CREATE)
             assert refused.value.refusal is Refusal.FENCES_DIFFER
         assert (await arrays.a.status(0)).state is PairState.SMPL

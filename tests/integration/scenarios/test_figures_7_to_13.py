@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import run_module
-from target.demo.options import Failure
+from target.demo.options import FailedComponent
 
 TRANSCRIPTS = Path(__file__).with_name("transcripts")
 VARYING_NUMBER = re.compile(r"\d+(?= ms$| (more |acknowledged )?records)", re.MULTILINE)
-CASES = [*((failure, "berlin") for failure in Failure), (Failure.HEARTBEAT, "paris")]
+CASES = [*((failure, "berlin") for failure in FailedComponent), (FailedComponent.HEARTBEAT, "paris")]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("failure", "first"), CASES)
-async def test_demo_matches_the_golden_transcript(failure: Failure, first: str) -> None:
+async def test_demo_matches_the_golden_transcript(failure: FailedComponent, first: str) -> None:
     status, output, errors = await run_module("target", "demo", "-v", "--fail", failure, "--first", first)
     assert (status, errors) == (0, ""), output
     figures = output[output.index("  Figure 7") : output.rindex("    health")]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import aiomqtt
 
-from initiator_shim.event_bus import EventBus
+from initiator_shim.event_bus import ShimEventBus
 from scripts.harness.broker import start_broker
 from storage_model.options.broker import Broker
 from tests.support.shims import plain_array, shim
@@ -27,7 +27,7 @@ async def test_shim_publishes_heartbeats_events_and_offline_presence(tmp_path: P
     try:
         async with asyncio.timeout(20), aiomqtt.Client("127.0.0.1", port) as client:
             await client.subscribe("pairvol/shim/node/#")
-            bus = EventBus(Broker("127.0.0.1", port), "node", heartbeat_seconds=0.1)
+            bus = ShimEventBus(Broker("127.0.0.1", port), "node", heartbeat_seconds=0.1)
             running = asyncio.create_task(bus.run())
             first, second = await presence(client), await presence(client)
             assert first["online"] is True and first["epoch"] == 0
@@ -71,7 +71,7 @@ async def test_last_will_marks_a_killed_shim_offline(tmp_path: Path) -> None:
 
 
 async def test_unreachable_broker_is_retried_and_the_event_queue_is_bounded(tmp_path: Path) -> None:
-    bus = EventBus(Broker("127.0.0.1", 1), "node")
+    bus = ShimEventBus(Broker("127.0.0.1", 1), "node")
     for number in range(200):
         bus.publish({"event": number}, number)
     running = asyncio.create_task(bus.run())

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
@@ -91,7 +91,7 @@ async def mirror(c: Cluster) -> None:
         try:
             if states == [PairState.PAIR] * 3:
                 await p_vols.control(QUORUM, PairOut.SPLIT)
-        except PairRefused:
+        except PairCommandFailed:
             return False
         return states == [PairState.PSUS, PairState.PAIR, PairState.PAIR]
 

@@ -10,7 +10,7 @@ import pytest
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused, send_pair_control
+from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import Refusal
@@ -32,7 +32,7 @@ async def lab(tmp_path: Path) -> AsyncIterator[QuorumSites]:
 
 async def assert_not_permitted(session: IscsiSession, command: PairControlOut, claim: bytes = b"") -> None:
     command = replace(command, parameter_list_length=len(claim))
-    with pytest.raises(PairRefused) as refused:
+    with pytest.raises(PairCommandFailed) as refused:
         await send_pair_control(session, QUORUM_LUN, command, claim, TIMEOUT_SECONDS)
     assert refused.value.refusal is Refusal.NOT_ADMIN
 

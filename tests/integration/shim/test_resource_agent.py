@@ -12,7 +12,7 @@ import pytest
 from initiator_shim.device import Device
 from initiator_shim.resource_agent import ownership
 from initiator_shim.resource_agent.linux import find_disk
-from initiator_shim.resource_agent.ownership import Conflict, DataVolume, DiskError, NotOwner
+from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved, NotOwner
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from target.harness.arrays import Program
 from target.harness.waiting import wait_until
@@ -37,7 +37,7 @@ class DevicePath:
         self._before_command()
         reply = self._device.send(cdb, write=data_out, read=data_in_length)
         if reply.status == RESERVATION_CONFLICT:
-            raise Conflict
+            raise DiskReserved
         assert reply.is_good, reply
         return reply.data.ljust(data_in_length, b"\0")  # SG_IO returns the whole buffer
 
@@ -149,7 +149,7 @@ async def test_node_that_is_paused_before_any_command_cannot_displace_the_winner
     for position in range(1, 7):  # REGISTER twice, READ KEYS, RESERVE(6), PREEMPT AND ABORT, RESERVE
         await loser.take_quorum_disk(winner)
         commands_left = position
-        with pytest.raises((NotOwner, Conflict)):
+        with pytest.raises((NotOwner, DiskReserved)):
             await asyncio.to_thread(loser.acquire, pause)
         winner.monitor()
         assert winner.write()[0] == GOOD

@@ -18,7 +18,7 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.management import JsonObject
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.snapshots import file_store
@@ -35,7 +35,7 @@ BLOCK_ERASE, CRYPTOGRAPHIC_ERASE = "48 02 0000000000 0000 00", "48 03 0000000000
 NO_SUCH_LUN = "5/25/00"
 
 
-class Site(Array):
+class Site(ArrayProgram):
     """A single array without access rules. Its volume ``db`` is encrypted."""
 
     def __init__(self, directory: Path, devices: ExitStack) -> None:

@@ -19,7 +19,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.waiting import wait_until
 from tests.support.management import manage
 
@@ -58,7 +58,7 @@ class Campaign:
         self.state = directory / "state"
         volume = f"{CHUNKS * CHUNK_BYTES},name=v"
         options = "--portal", "127.0.0.1:0", "--state-dir", str(self.state), "--volume", volume
-        self.array = Array(directory, *options, name="array")
+        self.array = ArrayProgram(directory, *options, name="array")
         self.random, self.stamps, self.counts = random.Random(seed), count(1), Counter[str]()
         self.history: Choices = [[(0,) * (CHUNKS // WRITERS)] for _ in range(WRITERS)]
         self.acknowledged = [0] * WRITERS  # the index in the history

@@ -16,7 +16,7 @@ from scripts.harness.witness import EtcdProcess
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.waiting import wait_until
-from target.replication.witness.registers import Endpoint
+from target.replication.witness.registers import WitnessEndpoint
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
 from tests.support.witnesses import enable_authentication
@@ -36,7 +36,7 @@ async def arrays(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIte
     password_file.write_text(PASSWORD)
     options = f"--cert-file={files.certificate}", f"--key-file={files.private_key}"
     async with EtcdProcess(tmp_path, *options, tls=True) as etcd:
-        endpoint = Endpoint("127.0.0.1", etcd.port, tls=True)
+        endpoint = WitnessEndpoint("127.0.0.1", etcd.port, tls=True)
         await enable_authentication(endpoint, ssl.create_default_context(cafile=files.ca), PASSWORD)
         arrays = PairOfArrays(tmp_path, [PairSpec(f"data{lun}", size="1MiB", stretched=True) for lun in LUNS])
         witness = section(

@@ -22,7 +22,7 @@ from target.network.tls import read_pem
 from target.replication.witness import cluster, member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials, EtcdMember
-from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
+from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import WitnessServer
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
@@ -75,7 +75,7 @@ async def test_many_callers_share_one_request_and_one_connection(
     stack: AsyncExitStack, tmp_path: Path, sent: list[str]
 ) -> None:
     witness = await start_witness(stack, tmp_path)
-    store = await stack.enter_async_context(Etcd([Endpoint(*witness.address)]))
+    store = await stack.enter_async_context(Etcd([WitnessEndpoint(*witness.address)]))
     await store.compare_and_swap("mark", None, "1")
     (connection,) = witness._listener._connections
     await asyncio.gather(*(store.create_guarded(f"r{number}", "a", "mark", "1") for number in range(256)))
@@ -99,7 +99,7 @@ async def test_reconnection_does_not_need_the_name_server(
         return real("127.0.0.1", *more, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    endpoint = Endpoint("witness.example.org", witness.address.port)
+    endpoint = WitnessEndpoint("witness.example.org", witness.address.port)
     store = await stack.enter_async_context(Etcd([endpoint]))
     for _ in range(3):
         assert await store.read("mark") is None
@@ -115,7 +115,7 @@ async def test_unrelated_endpoints_are_refused_and_only_one_gets_the_write(
 ) -> None:
     monkeypatch.setattr(cluster, "WITNESS_ENDPOINT_CHECK_SECONDS", 0.05)
     witnesses = [await start_witness(stack, tmp_path / name) for name in ("one", "other")]
-    store = await stack.enter_async_context(Etcd([Endpoint(*witness.address) for witness in witnesses]))
+    store = await stack.enter_async_context(Etcd([WitnessEndpoint(*witness.address) for witness in witnesses]))
     await store.compare_and_swap("mark", None, "1")
 
     async def is_refused() -> bool:
@@ -142,7 +142,7 @@ async def test_failed_endpoint_is_replaced_and_reported(
     monkeypatch.setattr(member, "WITNESS_REQUEST_TIMEOUT_SECONDS", 0.3)
     witness = await start_witness(stack, tmp_path)
     proxies = [await start_proxy(stack, witness.address) for _ in range(2)]
-    store = await stack.enter_async_context(Etcd([Endpoint(*proxy.address) for proxy in proxies]))
+    store = await stack.enter_async_context(Etcd([WitnessEndpoint(*proxy.address) for proxy in proxies]))
 
     async def is_readable() -> bool:
         return not await error_of(store)
@@ -150,7 +150,7 @@ async def test_failed_endpoint_is_replaced_and_reported(
     await wait_until(is_readable, what="a read")
 
     async def fail_and_restore(proxy: LinkProxy) -> None:
-        url = Endpoint(*proxy.address).url
+        url = WitnessEndpoint(*proxy.address).url
         proxy.cut(mode)
         await wait_until(is_readable, what="a read through the other endpoint")
         await wait_until(lambda: f"endpoint {url} has failed" in caplog.text, what="the log line")
@@ -163,7 +163,7 @@ async def test_failed_endpoint_is_replaced_and_reported(
 
 
 async def test_endpoint_without_a_listener_is_reported_as_refusing() -> None:
-    endpoint = Endpoint("127.0.0.1", free_port())
+    endpoint = WitnessEndpoint("127.0.0.1", free_port())
     async with Etcd([endpoint]) as store:
         before = store.refusing_endpoints
         assert await error_of(store)
@@ -180,7 +180,7 @@ async def test_invalid_responses_raise_store_unreachable(unused_tcp_port: int) -
 
     async with await asyncio.start_server(respond, "127.0.0.1", unused_tcp_port):
         for response in (b"", b"SSH-2.0-x\r\n", ok + b"[]", ok + b"{}", ok + b'{"responses": [1]}', b"x" * (1 << 20)):
-            async with Etcd([Endpoint("127.0.0.1", unused_tcp_port)]) as store:
+            async with Etcd([WitnessEndpoint("127.0.0.1", unused_tcp_port)]) as store:
                 assert await error_of(store), response[:30]
                 with pytest.raises(StoreUnreachable):
                     await store.create_guarded("r", "a", "mark", "1")
@@ -193,7 +193,10 @@ async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_inva
     files = Authority(tmp_path).issue("etcd", IPv4Address("127.0.0.1"))
     options = f"--cert-file={files.certificate}", f"--key-file={files.private_key}", "--auth-token-ttl=3"
     process = await stack.enter_async_context(EtcdProcess(tmp_path, *options, tls=True))
-    context, endpoint = ssl.create_default_context(cafile=files.ca), Endpoint("127.0.0.1", process.port, tls=True)
+    context, endpoint = (
+        ssl.create_default_context(cafile=files.ca),
+        WitnessEndpoint("127.0.0.1", process.port, tls=True),
+    )
     await enable_authentication(endpoint, context, "secret")
     for credentials, message in (
         (Credentials(context), "user name is empty"),
@@ -205,7 +208,7 @@ async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_inva
 
     path, credentials = process.paths[0], Credentials(context, "pairvol", Secret(b"secret"))
     path.delay = 0.3  # in each direction
-    store = await stack.enter_async_context(Etcd([Endpoint(*path.address, tls=True)], credentials))
+    store = await stack.enter_async_context(Etcd([WitnessEndpoint(*path.address, tls=True)], credentials))
     sent.clear()
     assert await store.compare_and_swap("pairvol/mark", None, "1") == "1"
     creates = (store.create_guarded(f"pairvol/r{number}", "a", "pairvol/mark", "1") for number in range(256))

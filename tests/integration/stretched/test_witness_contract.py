@@ -20,7 +20,7 @@ from target.harness.waiting import wait_until
 from target.replication.witness import member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
+from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import USER
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
@@ -40,8 +40,8 @@ class Witness:
     credentials: Credentials
 
     @property
-    def endpoint(self) -> Endpoint:
-        return Endpoint("127.0.0.1", self.process.port, tls=True)
+    def endpoint(self) -> WitnessEndpoint:
+        return WitnessEndpoint("127.0.0.1", self.process.port, tls=True)
 
 
 @pytest.fixture(params=["built-in", pytest.param("etcd", marks=pytest.mark.system)])

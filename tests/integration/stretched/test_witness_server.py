@@ -23,9 +23,9 @@ from target.harness.waiting import wait_until
 from target.network import listener
 from target.replication.witness import key_file, member, server
 from target.replication.witness.etcd import Etcd
-from target.replication.witness.key_file import KeyFile
+from target.replication.witness.key_file import KeyDatabase
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import Endpoint, GuardedResult, StoreUnreachable
+from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import WitnessServer
 from tests.support.idle_clients import idle_http_clients
 
@@ -45,7 +45,7 @@ async def witness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 @pytest.fixture
 async def store(witness: WitnessServer) -> AsyncIterator[Etcd]:
-    async with Etcd([Endpoint(*witness.address)]) as store:
+    async with Etcd([WitnessEndpoint(*witness.address)]) as store:
         yield store
 
 
@@ -95,7 +95,7 @@ async def test_write_is_acknowledged_only_after_it_is_flushed(
     """strace makes each flush fail. Without a flush, or with one after the response, the write would succeed."""
     async with (
         SecureWitnessProcess(tmp_path) as witness,
-        Etcd([Endpoint("127.0.0.1", witness.port, tls=True)], witness.credentials) as store,
+        Etcd([WitnessEndpoint("127.0.0.1", witness.port, tls=True)], witness.credentials) as store,
     ):
         await store.compare_and_swap("mark", None, "1")
         inject = "--trace=fsync,fdatasync", "--inject=fsync,fdatasync:error=EIO"
@@ -222,7 +222,7 @@ async def test_idle_clients_are_evicted_but_an_array_is_not(
 
 
 async def test_login_fails_if_authentication_is_not_enabled(witness: WitnessServer) -> None:
-    async with Etcd([Endpoint(*witness.address)], Credentials(None, "pairvol", Secret(b"secret"))) as store:
+    async with Etcd([WitnessEndpoint(*witness.address)], Credentials(None, "pairvol", Secret(b"secret"))) as store:
         with pytest.raises(StoreUnreachable, match="authentication is not enabled"):
             await store.read("mark")
 
@@ -267,15 +267,15 @@ async def test_other_etcd_features_are_rejected_not_ignored(store: Etcd, transac
 def test_copy_that_is_moved_into_place_is_not_trusted(tmp_path: Path) -> None:
     """The rename of a directory leaves the ctime of its files as it was at the time of the backup."""
     live, backup = tmp_path / "live", tmp_path / "backup"
-    with closing(KeyFile(live)) as file:
+    with closing(KeyDatabase(live)) as file:
         file.save({b"generation": b"1"})
     shutil.copytree(live, backup)
-    with closing(KeyFile(live)) as file:
+    with closing(KeyDatabase(live)) as file:
         assert file.keys == {b"generation": b"1"}
         file.save({b"winner": b"paris"})
     shutil.rmtree(live)
     backup.rename(live)
-    with closing(KeyFile(live)) as file:
+    with closing(KeyDatabase(live)) as file:
         assert file.keys == {}
 
 
@@ -283,7 +283,7 @@ async def test_incremental_restore_after_a_crash_is_not_trusted(tmp_path: Path) 
     """rsync restores only the files that differ from the backup, so the WAL must never be the only one."""
     async with (
         SecureWitnessProcess(tmp_path) as witness,
-        Etcd([Endpoint("127.0.0.1", witness.port, tls=True)], witness.credentials) as store,
+        Etcd([WitnessEndpoint("127.0.0.1", witness.port, tls=True)], witness.credentials) as store,
     ):
         await store.compare_and_swap("mark", None, "1")
         backup = {file: file.read_bytes() for file in tmp_path.rglob(f"{key_file.FILE_NAME}*")}
@@ -293,5 +293,5 @@ async def test_incremental_restore_after_a_crash_is_not_trusted(tmp_path: Path) 
         if file.read_bytes() != data:
             (copy := tmp_path / "copy").write_bytes(data)
             copy.replace(file)
-    with closing(KeyFile(file.parent)) as restarted:
+    with closing(KeyDatabase(file.parent)) as restarted:
         assert restarted.keys == {}

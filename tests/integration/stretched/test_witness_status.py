@@ -18,7 +18,7 @@ from target.faults.proxy import CutMode
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.pair_control.takeover import TakeoverResult
-from target.replication.witness.registers import Endpoint, NoWitness
+from target.replication.witness.registers import NoWitness, WitnessEndpoint
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 
@@ -135,5 +135,5 @@ def test_witness_on_the_arrays_own_machine_is_ignored_or_warned_about(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "here")
-    store = load_witness(WitnessConfig(endpoints=tuple(Endpoint(host, 2379) for host in members)), other_array)
+    store = load_witness(WitnessConfig(endpoints=tuple(WitnessEndpoint(host, 2379) for host in members)), other_array)
     assert (not isinstance(store, NoWitness), "this array's machine" in caplog.text) == (counts, warns)

@@ -18,7 +18,7 @@ from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
 from scripts.benchmark.servers import Result, Servers
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed, running
 from target.harness.waiting import wait_until
 
@@ -41,7 +41,7 @@ async def programs(tools: None, tmp_path: Path) -> Programs:
 async def url(tmp_path: Path) -> AsyncIterator[str]:
     """The URL of a volume of 4 MiB in the file ``data.img``."""
     options = "--portal=127.0.0.1:0", f"--volume=4MiB,file={tmp_path}/data.img"
-    async with running(Array(tmp_path, *options, name="array")) as array:
+    async with running(ArrayProgram(tmp_path, *options, name="array")) as array:
         yield array.urls[0]
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionLost
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -101,7 +101,7 @@ async def test_stalled_s_vol_disk_suspends_only_its_own_pair(
             assert (await late).status == 0
             assert (await arrays.a.status(0)).state is PairState.PSUE
             assert (await arrays.a.status(1)).state is PairState.PAIR
-            with pytest.raises(PairRefused):
+            with pytest.raises(PairCommandFailed):
                 await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
             assert (await session.execute(0, write_cdb(16, 8), b"more" * 1024)).status == 0
             assert (await arrays.a.status(1)).state is PairState.PAIR
@@ -122,7 +122,7 @@ async def test_link_flap_does_not_resync_a_pair_with_a_stalled_s_vol_disk(
             assert (await late).status == 0
             await arrays.mirroring(1)
             begun = time.monotonic()
-            with pytest.raises(PairRefused):
+            with pytest.raises(PairCommandFailed):
                 await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
             assert time.monotonic() - begun < 1.0
         await arrays.mirroring(0)

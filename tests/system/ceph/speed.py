@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 
 from scripts.benchmark.programs import tgt
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import running
 
 IMAGE = "rbd/speed"
@@ -39,7 +39,7 @@ def _unlock(image: str) -> None:
 
 @asynccontextmanager
 async def _array(directory: Path) -> AsyncIterator[str]:
-    async with running(Array(directory, "--portal=127.0.0.1:0", f"--volume=rbd={IMAGE}", name="array")) as array:
+    async with running(ArrayProgram(directory, "--portal=127.0.0.1:0", f"--volume=rbd={IMAGE}", name="array")) as array:
         yield array.urls[0]
 
 

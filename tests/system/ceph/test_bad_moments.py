@@ -14,7 +14,7 @@ from storage_model.errors import UserError
 from target.ceph import membership
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import RbdImage
-from target.ceph.record import GatewayHeartbeat, Member
+from target.ceph.record import GatewayHeartbeat, GatewayMember
 from target.harness.waiting import wait_until
 from tests.support.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
 from tests.system.ceph.gateways import REGISTER, RESERVE_6, Gateways, X, Y
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 @asynccontextmanager
 async def gateway_here(gateways: Gateways, tag: int, *, is_exclusive: bool = False) -> AsyncIterator[Gateway]:
-    member = Member("7", [tag], {"write_protected": False, "physical": 512})
+    member = GatewayMember("7", [tag], {"write_protected": False, "physical": 512})
     gateway = await Gateway.open(gateways.name, member, 512, is_exclusive=is_exclusive)
     try:
         yield gateway

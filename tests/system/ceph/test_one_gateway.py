@@ -24,7 +24,7 @@ from target.ceph.connection import ImageName
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_volume import RbdVolume
-from target.ceph.record import Member
+from target.ceph.record import GatewayMember
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.volumes.network_volume import DoneCallback
@@ -52,7 +52,7 @@ def refusal(*arguments: str) -> str:
 
 async def served_here(gateways: Gateways) -> RbdVolume:
     """Open the image through an in-process gateway."""
-    return (await Gateway.open(gateways.name, Member("1", [1], {}), 512, is_exclusive=False)).volume
+    return (await Gateway.open(gateways.name, GatewayMember("1", [1], {}), 512, is_exclusive=False)).volume
 
 
 async def test_libiscsi_results_match_those_of_a_file_volume(

@@ -15,7 +15,7 @@ from storage_model.protocol.pair_cdb import PairOut
 from target.ceph import rbd_snapshots
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
-from target.ceph.record import Member
+from target.ceph.record import GatewayMember
 from target.harness.waiting import wait_until
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
@@ -47,7 +47,7 @@ async def test_changes_restore_and_space_are_right_and_a_removed_snapshot_is_nev
 ) -> None:
     monkeypatch.setattr(rbd_snapshots, "_POLL_SECONDS", 0.1)
     monkeypatch.setattr(rbd_snapshots, "CREATE_TIMEOUT_SECONDS", SECONDS)
-    volume = (await Gateway.open(gateways.name, Member("1", [1], {}), 512, is_exclusive=True)).volume
+    volume = (await Gateway.open(gateways.name, GatewayMember("1", [1], {}), 512, is_exclusive=True)).volume
     files, snapshots = FakeSideFiles(Power(0)), ArraySnapshots(FakeCatalog(Power(0)), lambda: 0, asyncio.sleep)
     rbd = RbdSnapshots(volume, files, has_durable_catalog=True)
     try:

@@ -6,8 +6,8 @@ import signal
 from contextlib import ExitStack
 from functools import cached_property
 
-from target.harness.arrays import Array
-from target.harness.processes import Completed
+from target.harness.arrays import ArrayProgram
+from target.harness.processes import ProcessResult
 from target.harness.waiting import wait_until
 from tests.system.ceph.small_ceph import OSDS, small_ceph
 from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, address
@@ -43,12 +43,14 @@ class CephSites(Sites):
         with self._opened:
             await super().stop()
 
-    def _make_array(self, site: int) -> Array:
+    def _make_array(self, site: int) -> ArrayProgram:
         volume = f"rbd=rbd/disk,ceph-conf={self._ceph.conf}"
         arguments = "--portal", f"{portal(site)},{site + 2}", "--iqn", target(site), "--volume", volume
-        return Array(self.directory, *arguments, name=f"array-{'ab'[site]}", wrapper=self._machines[site].inside())
+        return ArrayProgram(
+            self.directory, *arguments, name=f"array-{'ab'[site]}", wrapper=self._machines[site].inside()
+        )
 
-    async def run(self, site: int, *arguments: str) -> Completed:
+    async def run(self, site: int, *arguments: str) -> ProcessResult:
         return await super().run(site, "-a", f"iscsi://{portal(site)}", *arguments)
 
     async def add_host(self, initiator: str) -> str:

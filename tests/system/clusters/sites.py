@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from target.harness.arrays import Array
-from target.harness.processes import READY_SECONDS, ChildProcess, Completed, end_all, run_to_end
+from target.harness.arrays import ArrayProgram
+from target.harness.processes import READY_SECONDS, ChildProcess, ProcessResult, end_all, run_to_end
 from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
 from tests.system.linux.network import Namespace, guest_address, tap
@@ -42,7 +42,7 @@ class Sites:
     directory: Path
     switches: Namespace
     _machines: list[Namespace] = field(default_factory=list)
-    _arrays: list[Array] = field(default_factory=list)
+    _arrays: list[ArrayProgram] = field(default_factory=list)
     _witness: ChildProcess | None = None
 
     @classmethod
@@ -129,8 +129,8 @@ class Sites:
 
     # ---------------------------------------------------------------------------------------------- arrays and witness
 
-    def _make_array(self, site: int) -> Array:
-        return Array(self.directory, name=SITE_NAMES[site], wrapper=self._on_machine(site))
+    def _make_array(self, site: int) -> ArrayProgram:
+        return ArrayProgram(self.directory, name=SITE_NAMES[site], wrapper=self._on_machine(site))
 
     def _on_machine(self, site: int) -> list[str]:
         return self._machines[site].inside("env", f"PAIRVOL_STATE_DIR={self.directory / SITE_NAMES[site]}")
@@ -169,7 +169,7 @@ class Sites:
 
     # ------------------------------------------------------------------------------------------------------------ pair
 
-    async def run(self, site: int, *arguments: str) -> Completed:
+    async def run(self, site: int, *arguments: str) -> ProcessResult:
         """Run pairvol on the machine of a site's array."""
         command = [*self._on_machine(site), sys.executable, "-m", "target", *arguments]
         return await run_to_end(command, _MIRRORING_SECONDS)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from tests.system.linux.guest import Guest
 from tests.system.linux.linux_array import PORTAL, TARGET
 from tests.system.linux.network import Network, guest_address
@@ -53,7 +53,7 @@ async def test_linux_sees_the_same_disk(require_tool, guest: Guest, network: Net
     profiles = {(disk, "shipped"): disk for disk in DISKS}
     profiles |= {(disk, "kept"): f"{share}/{disk}.kept.toml" for disk in (*DISKS, "tgt_thin", "lio_thin")}
     volumes = [f"--volume=8M,emulate={profile}" for profile in profiles.values()]
-    array = Array(
+    array = ArrayProgram(
         linux_directory, "--portal", PORTAL, "--iqn", TARGET, *volumes, name="array", wrapper=network.inside()
     )
     await array.start()

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.processes import ROOT, ChildProcess
 from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
@@ -74,7 +74,7 @@ class ArrayMachine:
         self._file = directory / f"etc-{site}" / "array.toml"
         path = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin"
         self._prefix = namespace.inside("env", f"PAIRVOL_STATE_DIR={self.state}", f"PYTHONPATH={ROOT}", f"PATH={path}")
-        self.array = Array(directory, name=site, wrapper=self._prefix)
+        self.array = ArrayProgram(directory, name=site, wrapper=self._prefix)
 
     @classmethod
     async def plug_in(cls, site: str, address: str, network: Network, directory: Path) -> "ArrayMachine":

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from scripts.harness.configuration import section
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from target.harness.waiting import wait_until
 from tests.system.linux.network import HOST_ADDRESS, Network
 
@@ -44,7 +44,7 @@ def _configuration(directory: Path, growing_bytes: int) -> str:
     return "".join(sections)
 
 
-class LinuxArray(Array):
+class LinuxArray(ArrayProgram):
     """The array in the guests' network. It can be killed and restarted with the same files and ports."""
 
     def __init__(self, network: Network, directory: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SiteArray
-from target.harness.arrays import Portal
+from target.harness.arrays import NamedTarget
 from target.harness.processes import READY_SECONDS
 from target.harness.waiting import wait_until
 from tests.system.linux.network import HOST_ADDRESS, Network
@@ -40,7 +40,7 @@ class PairInNetwork:
                 _PAIRS,
                 _LINKS[site],
                 _LINKS[1 - site],
-                portal=Portal((HOST_ADDRESS, _PORTS[site]), TARGETS[site]),
+                portal=NamedTarget((HOST_ADDRESS, _PORTS[site]), TARGETS[site]),
                 tag=site + 2,
                 wrapper=self.network.inside(),
             )

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.arrays import Array
+from target.harness.arrays import ArrayProgram
 from tests.system.linux.guest import Guest, StepFailed
 from tests.system.linux.linux_array import BLOCKS_4096, DATA, GROWING, PORTAL, SECOND_PORTAL, TARGET, UNITS, LinuxArray
 from tests.system.linux.logins import CHAP, DATA_DIGEST, HEADER, LOGINS, MUTUAL
@@ -76,7 +76,7 @@ async def test_two_arrays_without_a_name(guest: Guest, network: Network, linux_d
     try:
         for number in (0, 1):
             words = ("--portal", f"{HOST_ADDRESS}:{3280 + number}", "--volume", "64MiB")
-            arrays.append(Array(linux_directory, *words, name=f"unnamed-{number}", wrapper=network.inside()))
+            arrays.append(ArrayProgram(linux_directory, *words, name=f"unnamed-{number}", wrapper=network.inside()))
         where: dict[str, str] = {}
         for number, array in enumerate(arrays):
             await array.start()

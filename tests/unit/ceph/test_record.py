@@ -7,13 +7,13 @@ import pytest
 from storage_model.nexus import ITNexus
 from storage_model.protocol.unit_frames import UnitParameters
 from storage_model.reservations.persistent import PersistentReservation, Registration
-from target.ceph.record import GatewayRecord, Member
+from target.ceph.record import GatewayMember, GatewayRecord
 from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 
 
 def test_record_round_trips() -> None:
     record = GatewayRecord(
-        members={"client": Member("30095", [1], {"write_protected": False, "physical": 512})},
+        members={"client": GatewayMember("30095", [1], {"write_protected": False, "physical": 512})},
         parameters=UnitParameters({8: b"page"}, True),
         operation=MediumOperation(EraseMethod.FORMAT, 512),
     ).with_reservation(PersistentReservation({ITNexus("iqn.a", bytes(6)): Registration(5)}))

@@ -14,14 +14,14 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.checks.observer import REPLY_SECONDS, ConnectionObserver
 from target.checks.results import MAX_VIOLATIONS_PER_RULE, CheckResults
 from target.checks.rules import Rule
-from target.checks.scsi import Disk
+from target.checks.scsi import DiskProperties
 from target.checks.tasks import MAX_TASKS
 from target.iscsi.connection import Phase
 from target.scsi.unit.limits import default_limits
 from tests.support.campaigns import examples
 from tests.support.iscsi_driver import NAMES, Driver, good
 
-DISK = Disk(block_length=512, block_count=64, limits=default_limits(512, 512, is_thin=True, is_atomic=True))
+DISK = DiskProperties(block_length=512, block_count=64, limits=default_limits(512, 512, is_thin=True, is_atomic=True))
 LOGIN = pdus.LoginRequestPdu(transit=True, csg=1, nsg=3, data=format_text({**NAMES, "InitialR2T": "No"}))
 ACCEPTED = pdus.LoginResponsePdu(transit=True, csg=1, nsg=3, max_cmd_sn=9999, data=b"InitialR2T=No\0")
 WRITE = pdus.ScsiCommandPdu(write=True, itt=1, expected_data_transfer_length=1024, exp_stat_sn=1)

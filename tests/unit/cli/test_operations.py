@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from initiator_shim.initiator.task import ScsiOutcome
-from initiator_shim.pair_client import PairRefused
+from initiator_shim.pair_client import PairCommandFailed
 from storage_model.errors import UserError
 from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.pair.states import PairRole, PairState, Refusal
@@ -148,7 +148,7 @@ async def test_pair_that_a_group_takeover_has_left_is_taken_over_alone(
 
 
 def test_read_only_rule_is_explained_in_words() -> None:
-    assert "access rule is read-only; remove" in str(PairRefused(2, SenseData(7, 0x2700)))
+    assert "access rule is read-only; remove" in str(PairCommandFailed(2, SenseData(7, 0x2700)))
 
 
 def test_volume_name_selects_its_pair_and_an_unknown_name_gets_a_suggestion() -> None:

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from storage_model.errors import UserError
 from storage_model.faults import requests
-from storage_model.faults.fault import MAX_FAULTS, Effect, Request, Schedule
+from storage_model.faults.fault import MAX_FAULTS, Effect, FaultSchedule, ReceivedRequest
 from storage_model.faults.requests import identify_command, list_block_ranges, select_requests
 from storage_model.faults.syntax import parse_fault, parse_faults, parse_unit_attention
 from target.scsi.commands.table import COMMAND_ROWS
@@ -76,7 +76,10 @@ def test_block_ranges_are_decoded(cdb: str, data: str, ranges: list[tuple[int, i
         ("delay=0.25", {"effect": Effect.DELAY, "seconds": 0.25}),
         ("short=0x200", {"length_bytes": 512}),
         ("redirect=[::1]:3260", {"argument": "[::1]:3260"}),
-        ("hang,times=2,after=3,every=4,duration=5,probability=.5,seed=6", {"schedule": Schedule(2, 3, 4, 5, 0.5, 6)}),
+        (
+            "hang,times=2,after=3,every=4,duration=5,probability=.5,seed=6",
+            {"schedule": FaultSchedule(2, 3, 4, 5, 0.5, 6)},
+        ),
     ],
 )
 def test_fault_is_parsed_and_round_trips(text: str, fields: dict[str, object]) -> None:
@@ -178,17 +181,17 @@ def test_fault_list_skips_comments_and_rejects_bad_or_excess_lines() -> None:
     ],
 )
 def test_match_requires_every_option(options: str, is_match: bool) -> None:
-    request = Request(READ_10, HOST_A, 2, 1, [(10, 2)])
+    request = ReceivedRequest(READ_10, HOST_A, 2, 1, [(10, 2)])
     assert parse_fault(f"fail,{options}", "").match.includes(request) is is_match
 
 
 def test_schedule_skips_then_selects_every_nth_request() -> None:
-    assert [number for number in range(1, 12) if Schedule(after=2, every=3).selects(number)] == [5, 8, 11]
+    assert [number for number in range(1, 12) if FaultSchedule(after=2, every=3).selects(number)] == [5, 8, 11]
 
 
 def test_probability_depends_only_on_the_seed() -> None:
     def select(seed: int) -> list[int]:
-        return [number for number in range(1, 1001) if Schedule(probability=0.2, seed=seed).selects(number)]
+        return [number for number in range(1, 1001) if FaultSchedule(probability=0.2, seed=seed).selects(number)]
 
     assert select(1) == select(1) != select(2)
     assert 160 < len(select(1)) < 240

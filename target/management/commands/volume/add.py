@@ -37,8 +37,8 @@ from target.configuration.volumes import (
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.volume.facts import (
     InspectedSite,
-    VolumeFacts,
     VolumeRequest,
+    VolumeSurvey,
     check_is_managed,
     describe_lost_registration,
     inspect_sites,
@@ -529,7 +529,7 @@ def plan_inherited_backups(context: Context, name: str, sites: Sequence[Inspecte
     return Plan(losses=tuple(losses))
 
 
-def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> InspectedSite | None:
+def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeSurvey]]) -> InspectedSite | None:
     """Return the site of a former S-VOL that may be overwritten, because the other site still has the former P-VOL."""
     marked = [site for site, volume in replicas if volume.pending is Pending.REPLACE]
     if len(marked) != 1 or len(replicas) < 2:
@@ -538,13 +538,13 @@ def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeFacts]]) -> Ins
     return marked[0] if all(site.facts.epoch >= marked[0].facts.epoch for site, _ in replicas) else None
 
 
-def _check_not_half_removed(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
+def _check_not_half_removed(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
     if volume.pending is Pending.REMOVE:
         problem = f"the removal of volume {name} at {site.facts.name} was interrupted"
         raise UserError(problem, fix=f"first run pairvol volume remove {name} there")
 
 
-def _plan_adoption(site: InspectedSite, volume: VolumeFacts, name: str, settings: VolumeSettings) -> Plan:
+def _plan_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, settings: VolumeSettings) -> Plan:
     """Plan to make an existing volume a replica. Raises UserError."""
     where, source = f"volume {name} at {site.facts.name}", site.facts.source
     adoption = f"delete its section there, run pairvol config reload, and add it with --file {volume.location}"

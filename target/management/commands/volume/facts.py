@@ -10,7 +10,7 @@ from storage_model.formats import Message
 from storage_model.management.catalog import Mode, Reads, VolumeSettings
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind
-from storage_model.management.rules import Inventory
+from storage_model.management.rules import SiteInventory
 from storage_model.management.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.replica_state import DataState
@@ -24,7 +24,7 @@ from target.management.reconcile.site_volume import SiteVolume
 from target.replication.resync.data_scan import has_data
 
 
-class VolumeFacts(Message, frozen=True):
+class VolumeSurvey(Message, frozen=True):
     """A volume at one site. The size in ``settings`` is the one that hosts see."""
 
     settings: VolumeSettings
@@ -58,17 +58,17 @@ class VolumeFacts(Message, frozen=True):
         return self.role is not PairRole.SMPL
 
 
-class SiteFacts(Message, frozen=True):
+class SiteSurvey(Message, frozen=True):
     """A site, with respect to one volume name. ``source`` is its configuration file."""
 
     name: str
     serial: str
     source: str
-    volume: VolumeFacts | None
+    volume: VolumeSurvey | None
     epoch: int
     """The committed epoch of the pair of that name, which may have been deleted."""
     was_removed: bool
-    inventory: Inventory
+    inventory: SiteInventory
     avoided_luns: tuple[int, ...]
     """The LUNs of exports and of recently removed volumes."""
     known_luns: tuple[int, ...]
@@ -90,7 +90,7 @@ class InspectedSite:
     """A site at which a command can run steps, and its facts."""
 
     site: Site
-    facts: SiteFacts
+    facts: SiteSurvey
 
 
 def open_volume(context: Context, name: str) -> SiteVolume:
@@ -98,7 +98,7 @@ def open_volume(context: Context, name: str) -> SiteVolume:
     return SiteVolume(context.array, context.reloader, check_name(name, "volume name"))
 
 
-def describe_volume(context: Context, volume: SiteVolume) -> VolumeFacts:
+def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     """Collect the state of a configured volume, without any I/O to it."""
     array, config, own = context.array, context.reloader.config, volume.require()
     unit, pair, control = array.units[own.lun], config.find_pair(own), volume.control
@@ -111,7 +111,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeFacts:
         in_force = pair.settings if control is None else control.replica.settings
         reads: Reads = "lease" if in_force.uses_leases else "confirmed"
         settings = replace(settings, group=in_force.group, fence=in_force.fence.name.lower(), reads=reads)
-    return VolumeFacts(
+    return VolumeSurvey(
         settings,
         location=str(volume.path or own.remote_url or "memory"),
         wwid=unit.identity.linux_wwid,
@@ -131,7 +131,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeFacts:
     )
 
 
-def summarize_volume(name: str, facts: VolumeFacts) -> VolumeSummary:
+def summarize_volume(name: str, facts: VolumeSurvey) -> VolumeSummary:
     settings = facts.settings
     return VolumeSummary(
         name=name,
@@ -151,12 +151,12 @@ def summarize_volume(name: str, facts: VolumeFacts) -> VolumeSummary:
 
 
 @step("volume.inspect", is_read_only=True)
-async def inspect_site(context: Context, request: VolumeRequest) -> SiteFacts:
+async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
     array, config, history = context.array, context.reloader.config, context.reloader.lun_history
     volume = open_volume(context, request.name)
     await array.volumes.measure_new_volume(volume.name)  # volume add ends with this step at each site
     is_known = volume.config is not None and volume.config.lun in array.units
-    return SiteFacts(
+    return SiteSurvey(
         context.site,
         config.serial,
         config.source,
@@ -192,13 +192,13 @@ async def inspect_sites(sites: Iterable[Site], name: str) -> list[InspectedSite]
     return [InspectedSite(site, await site.run(inspect_site, VolumeRequest(name))) for site in sites]
 
 
-def list_replicas(sites: Iterable[InspectedSite]) -> list[tuple[InspectedSite, VolumeFacts]]:
+def list_replicas(sites: Iterable[InspectedSite]) -> list[tuple[InspectedSite, VolumeSurvey]]:
     """Return the sites that have the volume, each with its state there."""
     return [(each, each.facts.volume) for each in sites if each.facts.volume is not None]
 
 
 def list_dead_hosts(
-    sites: Sequence[InspectedSite], name: str, replicas: Iterable[tuple[InspectedSite, VolumeFacts]]
+    sites: Sequence[InspectedSite], name: str, replicas: Iterable[tuple[InspectedSite, VolumeSurvey]]
 ) -> tuple[str, ...]:
     """Return the hosts that are registered with the volume or reserve it. Raises UserError if one is logged in."""
     hosts = sorted({host for _, volume in replicas for host in volume.reserved_by})
@@ -210,7 +210,7 @@ def list_dead_hosts(
     return tuple(hosts)
 
 
-def check_is_managed(site: InspectedSite, volume: VolumeFacts, name: str, fix: str) -> None:
+def check_is_managed(site: InspectedSite, volume: VolumeSurvey, name: str, fix: str) -> None:
     """Raise UserError if the volume is hand-written, so that no command may change it. ``fix`` is the edit."""
     if not volume.is_managed:
         raise UserError(f"volume {name} at {site.facts.name} is defined in {site.facts.source}", fix=fix)

@@ -19,7 +19,7 @@ from storage_model.errors import ErrorCode, UnknownName, UserError, suggest_name
 from storage_model.health.group_advice import find_resync_tear
 from storage_model.management.command import Request
 from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from storage_model.management.stores import VOLUME_REPLACE, ReplaceRequest, ReplaceResult
+from storage_model.management.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
@@ -97,8 +97,8 @@ class _Move:
     """True if the source of the resync lacks data of this replica."""
 
 
-@handles(VOLUME_REPLACE)
-async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceResult:
+@handles(VOLUME_MOVE)
+async def move_volume(context: Context, request: VolumeMoveRequest) -> VolumeMoveResult:
     """Replace the store of one replica, and wait for the resync unless ``no_wait`` is set."""
     config = context.array.config
     (_, pair), is_here = _find_replica(context.reloader.config, request.name), config.is_this_site(request.site)
@@ -107,7 +107,7 @@ async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceRe
     store = None if request.file is None else Store(file=request.file)
     async with context.both_sites() as peer:
         site: Site = context if is_here else peer
-        plan = await site.run(plan_replacement, _Order(pair.name, store))
+        plan = await site.run(plan_move, _Order(pair.name, store))
         await context.present(plan)
         result = await site.run(replace_store, _Order(pair.name, store, plan.losses))
     context.progress(f"{result.site}: the replica of {result.name} is in {result.file}")
@@ -115,17 +115,17 @@ async def replace_volume(context: Context, request: ReplaceRequest) -> ReplaceRe
     return replace(result, state=control.replica.state_label)
 
 
-@step("volume.plan-replacement", is_read_only=True)
-async def plan_replacement(context: Context, request: _Order) -> Plan:
+@step("volume.plan-move", is_read_only=True)
+async def plan_move(context: Context, request: _Order) -> Plan:
     """Return the effects of :func:`replace_store`. Raises UserError if it cannot succeed."""
     require_trusted_link(context.array)  # the plan reveals paths
-    return (await _plan_move(context, request)).plan
+    return (await _prepare_move(context, request)).plan
 
 
-@step("volume.replace")
-async def replace_store(context: Context, request: _Order) -> ReplaceResult:
+@step("volume.move")
+async def replace_store(context: Context, request: _Order) -> VolumeMoveResult:
     """Change the store of the local replica, unless an earlier run has, and start the resync."""
-    move = await _plan_move(context, request)
+    move = await _prepare_move(context, request)
     if loss := _find_unconfirmed_loss(move, request):
         raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairvol health")
     volume = open_volume(context, move.volume.name)
@@ -137,12 +137,12 @@ async def replace_store(context: Context, request: _Order) -> ReplaceResult:
         if control.replica.is_rolled_back:
             await context.array.restores.abandon(volume.name)
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
-        return ReplaceResult(volume.name, context.site, location, None, False, "")
+        return VolumeMoveResult(volume.name, context.site, location, None, False, "")
     old = find_store(move.volume, volume.base)
     volume_id = await _create_store(move)
     async with context.intending(resume_move, request.pair, replace(request, store=move.store)):
         await _switch(context, move, volume_id)
-    return ReplaceResult(volume.name, context.site, location, None if old is None else old.location, True, "")
+    return VolumeMoveResult(volume.name, context.site, location, None if old is None else old.location, True, "")
 
 
 @intent("volume move")
@@ -155,7 +155,9 @@ async def resume_move(context: Context, request: _Order) -> None:
 
     if not has_begun():
         return
-    if loss := _find_unconfirmed_loss(await _plan_move(context, request), request):  # without a lock, because it waits
+    if loss := _find_unconfirmed_loss(
+        await _prepare_move(context, request), request
+    ):  # without a lock, because it waits
         log.warning("pair %s: volume move cancelled, because now %s; see pairvol health", request.pair, loss.text)
         return
     async with context.both_sites():
@@ -219,7 +221,7 @@ def _require_control(context: Context, pair: str) -> PairControl:
 # Planning
 
 
-async def _plan_move(context: Context, order: _Order) -> _Move:
+async def _prepare_move(context: Context, order: _Order) -> _Move:
     config, array, site, name = context.reloader.config, context.array, context.site, order.pair
     if order.store is not None and not context.is_local:
         raise _refuse_file(site)

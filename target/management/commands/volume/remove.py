@@ -27,8 +27,8 @@ from target.management.commands.catalog_change import CatalogChange, Unfinished,
 from target.management.commands.volume.accept import list_snapshot_losses
 from target.management.commands.volume.facts import (
     InspectedSite,
-    VolumeFacts,
     VolumeRequest,
+    VolumeSurvey,
     check_is_managed,
     describe_lost_registration,
     inspect_sites,
@@ -95,7 +95,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
 
 
 def _list_emptied_names(
-    change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeFacts]]
+    change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeSurvey]]
 ) -> tuple[str, ...]:
     """Return the scheduled names, of the volume and its group, that select no volume after its removal."""
     config, catalog = change.context.reloader.config, change.catalog
@@ -117,7 +117,7 @@ def _plan_schedule_ends(catalog: Catalog, names: Sequence[str]) -> Plan:
     return Plan(actions, tuple(Loss(LossKind.REDUNDANCY, text) for text in texts))
 
 
-def check_is_removable(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
+def check_is_removable(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
     """Raise UserError unless a command may remove the volume or its pair."""
     where = f"volume {name} at {site.facts.name}"
     first = "delete its pair with pairvol cci pairsplit -S, " if volume.is_paired else ""
@@ -126,7 +126,7 @@ def check_is_removable(site: InspectedSite, volume: VolumeFacts, name: str) -> N
         raise UserError(f"{where} is offline, so its pair cannot be deleted", fix="see pairvol health")
 
 
-async def check_disks(replicas: Sequence[tuple[InspectedSite, VolumeFacts]], name: str) -> None:
+async def check_disks(replicas: Sequence[tuple[InspectedSite, VolumeSurvey]], name: str) -> None:
     for site, volume in replicas:
         if volume.is_paired:
             await site.site.run(check_disk, VolumeRequest(name))
@@ -148,7 +148,7 @@ async def check_disk(context: Context, request: VolumeRequest) -> None:
         ) from None
 
 
-async def plan_removal(site: InspectedSite, volume: VolumeFacts, name: str, *, should_erase: bool = False) -> Plan:
+async def plan_removal(site: InspectedSite, volume: VolumeSurvey, name: str, *, should_erase: bool = False) -> Plan:
     """Plan to remove the volume from one site. Raises UserError."""
     where = f"volume {name} at {site.facts.name}"
     losses = tuple(Loss(LossKind.HOST_DISK, f"{host} loses {where}, which it is using") for host in volume.used_by)
@@ -256,7 +256,7 @@ async def _remove_hidden(context: Context, volume: SiteVolume, removal: _LocalRe
 
 
 async def unpair(
-    change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeFacts]], removal: Removal
+    change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeSurvey]], removal: Removal
 ) -> None:
     """Commit ``removal``, and wait for it. If a site refuses it while the pair exists, serve the volume as before."""
     context = change.context

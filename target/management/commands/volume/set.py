@@ -29,8 +29,8 @@ from target.management.commands.snapshots import list_space_needs
 from target.management.commands.volume import add
 from target.management.commands.volume.facts import (
     InspectedSite,
-    VolumeFacts,
     VolumeRequest,
+    VolumeSurvey,
     check_is_managed,
     describe_lost_registration,
     inspect_sites,
@@ -107,7 +107,7 @@ def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeS
     return replace(merged, fence=request.fence or default)
 
 
-def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
+def _check_source(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
     """Raise UserError unless the replica at ``site`` keeps all data and the WWID when its pair is deleted."""
     check_is_removable(site, volume, name)
     if volume.role is PairRole.S_VOL or not volume.is_current:
@@ -120,7 +120,7 @@ def _check_source(site: InspectedSite, volume: VolumeFacts, name: str) -> None:
 
 
 async def _regroup_local(
-    change: CatalogChange, replica: tuple[InspectedSite, VolumeFacts], name: str, settings: VolumeSettings
+    change: CatalogChange, replica: tuple[InspectedSite, VolumeSurvey], name: str, settings: VolumeSettings
 ) -> None:
     """Move a local volume to another group, in one write of the site record. Its hosts notice nothing."""
     context = change.context
@@ -203,7 +203,7 @@ async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
     return Plan(space=await list_space_needs(context, {volume.name: data_bytes}))
 
 
-def _list_paired(sites: Sequence[InspectedSite], name: str) -> list[tuple[InspectedSite, VolumeFacts]]:
+def _list_paired(sites: Sequence[InspectedSite], name: str) -> list[tuple[InspectedSite, VolumeSurvey]]:
     """Return both replicas, the P-VOL first. Raises UserError unless they are paired, and commands may change them."""
     replicas = sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL)
     if len(replicas) < 2 or not all(volume.is_paired for _, volume in replicas):

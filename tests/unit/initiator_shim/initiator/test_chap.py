@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.login import InitiatorLogin, NegotiatedParameters, SessionParameters
+from initiator_shim.initiator.login import InitiatorLogin, LoginParameters, NegotiatedParameters
 from initiator_shim.initiator.session_errors import LoginRefused, TargetNotTrusted
 from storage_model.errors import RemoteProtocolError, UserError
 from storage_model.options.secret import Secret
@@ -23,7 +23,7 @@ OPERATIONAL = Stage.LOGIN_OPERATIONAL_NEGOTIATION
 
 
 def login(chap: ChapCredentials | None) -> InitiatorLogin:
-    parameters = SessionParameters(INITIATOR, ISID, IQN, chap=chap)
+    parameters = LoginParameters(INITIATOR, ISID, IQN, chap=chap)
     return InitiatorLogin(parameters, cmd_sn=100, random_bytes=lambda length: b"\x11" * length)
 
 

@@ -5,7 +5,7 @@ from typing import TypeVar
 
 import pytest
 
-from initiator_shim.initiator.login import SessionParameters
+from initiator_shim.initiator.login import LoginParameters
 from initiator_shim.initiator.session import InitiatorSession
 from initiator_shim.initiator.session_errors import (
     CommandRejected,
@@ -43,9 +43,7 @@ from storage_model.standards.iscsi_stream import EncodablePdu, PduStream, encode
 from storage_model.standards.iscsi_text import format_text, parse_text
 from storage_model.standards.scsi_task import TaskFunction
 
-PARAMETERS = SessionParameters(
-    "iqn.2026-11.org.example:host", bytes.fromhex("800000000001"), "iqn.2026-11.org.example:t"
-)
+PARAMETERS = LoginParameters("iqn.2026-11.org.example:host", bytes.fromhex("800000000001"), "iqn.2026-11.org.example:t")
 ANSWER = {"InitialR2T": "No", "ImmediateData": "Yes", "FirstBurstLength": "1024", "MaxRecvDataSegmentLength": "512"}
 TEST_UNIT_READY = bytes(6)
 

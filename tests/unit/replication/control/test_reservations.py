@@ -11,7 +11,7 @@ from storage_model.protocol.link_frames import Answer as LinkAnswer
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.reservations.request import PrOutRequest
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_persistent_reservation import BasicParameters, MoveParameters, TransportId
 from storage_model.volume import MediumFailure
 from tests.support.two_sites.link import is_type
@@ -651,7 +651,7 @@ async def test_requests_beyond_forwarding_limit_are_queued_and_succeed(at: Setti
 
 
 async def test_forwarded_request_with_receivers_own_nexus_drops_link(at: Setting) -> None:
-    request = PrOutRequest(at.a.nexus, 1, PersistentReserveOut.REGISTER, 0, bytes(24), (1,), port_offset=0)
+    request = PrOutRequest(at.a.nexus, 1, PrOutAction.REGISTER, 0, bytes(24), (1,), port_offset=0)
     at.pair.wire.send("b", Frame(FrameType.RESERVE_OUT, at.pair.a.identity.ldev, payload=request.encode().encode()))
     await at.pair.quiet()
     (error,) = at.pair.wire.errors

@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 from initiator_shim.initiator.chap import ChapCredentials
-from initiator_shim.initiator.login import SessionParameters
+from initiator_shim.initiator.login import LoginParameters
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, check_secret_file, make_secret
 from target.iscsi.access import AccessRule
@@ -24,7 +24,7 @@ SECRET = Secret(VALUE.encode())
         ChapAccount("joe", SECRET),
         AccessRule(chap=ChapAccount("joe", SECRET), mutual=ChapAccount("array", SECRET)),
         ChapCredentials("joe", SECRET, "array", Secret(VALUE[::-1].encode())),
-        SessionParameters("iqn.2026-11.org.example:host", bytes(6), chap=ChapCredentials("joe", SECRET)),
+        LoginParameters("iqn.2026-11.org.example:host", bytes(6), chap=ChapCredentials("joe", SECRET)),
     ],
 )
 def test_secret_is_redacted_in_repr_and_str(holder: object) -> None:

@@ -17,7 +17,7 @@ from storage_model.reservations.replicated import (
     translate_ports,
 )
 from storage_model.reservations.request import PrOutRequest
-from storage_model.standards.scsi_cdb import PersistentReserveOut
+from storage_model.standards.scsi_cdb import PrOutAction
 from storage_model.standards.scsi_sense import AscAscq
 
 A = ITNexus("iqn.2026-11.org.example:a", bytes(6), 3)
@@ -30,7 +30,7 @@ PROPOSAL = ReservationProposal(
     UPDATE, (4, 6), ReservationEffects(A, 0x7FFFFFFF, ((B, AscAscq.REGISTRATIONS_PREEMPTED),), frozenset({B}))
 )
 REQUEST = PrOutRequest(
-    replace(B, target_port=3), 5, PersistentReserveOut.PREEMPT, 0x03, bytes(24), (1, 3), SECOND_ARRAY_PORT_OFFSET
+    replace(B, target_port=3), 5, PrOutAction.PREEMPT, 0x03, bytes(24), (1, 3), SECOND_ARRAY_PORT_OFFSET
 )
 BAD = ["", "7", "[]", "{}", "null", "[" * 100_000, '{"tag": 1e999}', replace(UPDATE, number=-1).encode()]
 
@@ -40,7 +40,7 @@ def test_update_proposal_and_request_round_trip() -> None:
     assert ReservationUpdate.decode(ReservationUpdate().encode()) == ReservationUpdate()
     assert ReservationProposal.decode(PROPOSAL.encode()) == PROPOSAL
     assert PrOutRequest.decode(REQUEST.encode()) == REQUEST
-    assert PrOutRequest.decode(REQUEST.encode()).service_action is PersistentReserveOut.PREEMPT
+    assert PrOutRequest.decode(REQUEST.encode()).service_action is PrOutAction.PREEMPT
 
 
 @pytest.mark.parametrize("text", BAD)

@@ -8,7 +8,7 @@ from storage_model.errors import RemoteProtocolError
 from storage_model.standards.iscsi_pdu import LoginStatus
 from storage_model.standards.iscsi_text import (
     KEYS,
-    Kind,
+    NegotiationRule,
     format_text,
     negotiate,
     parse_in_range,
@@ -118,7 +118,7 @@ def test_every_default_is_a_valid_value_of_its_key() -> None:
     for key, rule in KEYS.items():
         if rule.numeric and rule.default is not None:
             assert parse_in_range(key, rule.default) is not None, key
-        if rule.kind in (Kind.AND, Kind.OR):
+        if rule.kind in (NegotiationRule.AND, NegotiationRule.OR):
             assert rule.default in ("Yes", "No")
-        if rule.kind is Kind.LIST:
+        if rule.kind is NegotiationRule.LIST:
             assert rule.default in rule.values
