@@ -3,12 +3,15 @@
 PAIR CONTROL IN and OUT are addressed to the pair's logical unit (see ``storage_model.protocol.pair_cdb``).
 """
 
+from typing import TypeVar
+
 from initiator_shim.initiator.command_executor import CommandExecutor, execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
+from storage_model.formats import Message
 from storage_model.pair.states import Refusal
-from storage_model.protocol.array_report import MAX_REPORT_BYTES, ArrayReport
 from storage_model.protocol.pair_cdb import (
+    MAX_REPORT_BYTES,
     PairControlOut,
     PairIn,
     PairName,
@@ -43,6 +46,8 @@ _EXPLANATIONS: dict[int, str] = {
     AscAscq.SPACE_ALLOCATION_FAILED_WRITE_PROTECT: "a disk of the array is full; free some space, then retry",
 }
 """The cause and the fix for the standard sense codes of pair control, by ASC/ASCQ."""
+
+_Report = TypeVar("_Report", bound=Message)
 
 
 class PairCommandFailed(SessionError):
@@ -94,13 +99,13 @@ async def report_pair_status(executor: CommandExecutor, lun: int, timeout: float
         raise SessionError(str(error)) from None
 
 
-async def report_array(executor: CommandExecutor, lun: int, timeout: float) -> ArrayReport:
-    """Send REPORT ARRAY and return the decoded report. Raises PairRefused or another SessionError."""
+async def report_array(executor: CommandExecutor, lun: int, timeout: float, kind: type[_Report]) -> _Report:
+    """Send REPORT ARRAY and return the fields that ``kind`` declares. Raises PairRefused or another SessionError."""
     cdb = encode_pair_control_in(PairIn.REPORT_ARRAY, MAX_REPORT_BYTES)
     outcome = await execute_with_ua_retry(executor, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
     _raise_unless_good(outcome)
     try:
-        return ArrayReport.decode(outcome.data_in)
+        return kind.decode(outcome.data_in)
     except ValueError as error:
         raise SessionError(str(error)) from None
 

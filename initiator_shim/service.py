@@ -16,6 +16,7 @@ from initiator_shim.initiator.transport import discover
 from initiator_shim.pair_client import PairCommandFailed, report_array, report_pair_status
 from initiator_shim.portal import DecisionListener, ShimPortal
 from storage_model.errors import UserError
+from storage_model.formats import Message
 from storage_model.nexus import ITNexus
 from storage_model.options.token import ShimToken
 from storage_model.process.service import sd_notify
@@ -116,9 +117,15 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
     )
 
 
+class _HostAccess(Message, frozen=True):
+    """The part of REPORT ARRAY that the shim needs."""
+
+    is_read_only: bool = False
+
+
 async def _check_can_win(token: ShimToken, control: ControlSession, lun: int) -> None:
     """Raise UserError if the token's host is read-only. The shim logs in under the access rule of that host."""
-    report = await report_array(control, lun, _STATUS_TIMEOUT_SECONDS)
+    report = await report_array(control, lun, _STATUS_TIMEOUT_SECONDS, _HostAccess)
     if report.is_read_only:
         raise UserError(
             f"host {token.host} is read-only, so it cannot win the quorum disk and needs no shim",

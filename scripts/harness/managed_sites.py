@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import Self
 
 from scripts.harness.witness import WitnessProcess
-from storage_model.management.witness import WitnessSettings
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
-from storage_model.protocol.management import JsonObject
 from target.faults.proxy import LinkProxy
 from target.harness.arrays import NamedTarget
 from target.harness.processes import ProcessResult, free_port, run_to_end
 from target.harness.site import SiteProcess
 from target.harness.waiting import wait_until
 from target.management.setup import commands
+from target.model.api import JsonObject
+from target.model.management.witness import WitnessSettings
 
 TIMEOUT_SECONDS = 120.0
 

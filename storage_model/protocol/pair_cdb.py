@@ -35,6 +35,8 @@ from storage_model.volume import Buffer
 
 PAIR_CONTROL_IN = 0xC0
 PAIR_CONTROL_OUT = 0xC1
+MAX_REPORT_BYTES = 8 << 20
+"""Size limit of the data of REPORT ARRAY and REPORT PAIR NAMES; enough for 4096 volumes and 4096 sessions."""
 ADMIN_INITIATOR_NAME = "iqn.2026-11.org.pairvol:admin"
 """The initiator name of the CLI."""
 SHIM_INITIATOR_NAME = "iqn.2026-11.org.pairvol:{}.pairvol-shim"

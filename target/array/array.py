@@ -9,12 +9,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from storage_model.health.report import Health
 from storage_model.nexus import ITNexus
 from storage_model.options.address import format_address
 from storage_model.process.locations import ISCSI_SOCKET
-from storage_model.protocol.array_report import ArrayReport
-from storage_model.protocol.management import JsonObject
 from target.array.health import HealthMonitor
 from target.array.quorum_hosts import list_quorum_hosts
 from target.array.remote_sites import RemoteSites
@@ -34,6 +31,9 @@ from target.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
+from target.model.api import JsonObject
+from target.model.array_report import ArrayReport
+from target.model.health.report import Health
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
 from target.replication.witness.registers import WitnessClient

@@ -18,25 +18,6 @@ from itertools import count, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from storage_model.health.evaluate import evaluate_health
-from storage_model.health.facts import (
-    AccessFacts,
-    CauseKind,
-    CertificateFacts,
-    DiskState,
-    EndpointFacts,
-    FileSystemFacts,
-    LinkFacts,
-    QuorumHost,
-    Service,
-    SiteFacts,
-    SnapshotFacts,
-    VolumeFacts,
-    WitnessFacts,
-    name_volume,
-)
-from storage_model.health.report import Health, Kind
-from storage_model.management.backup import ScheduleKind
 from storage_model.nexus import normalise_name
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
@@ -53,6 +34,25 @@ from target.array.snapshots.exports import SnapshotExports
 from target.array.volumes import ServedVolumes
 from target.configuration.volumes import RESTORING, VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
+from target.model.health.evaluate import evaluate_health
+from target.model.health.facts import (
+    AccessFacts,
+    CauseKind,
+    CertificateFacts,
+    DiskState,
+    EndpointFacts,
+    FileSystemFacts,
+    LinkFacts,
+    QuorumHost,
+    Service,
+    SiteFacts,
+    SnapshotFacts,
+    VolumeFacts,
+    WitnessFacts,
+    name_volume,
+)
+from target.model.health.report import Health, Kind
+from target.model.management.backup import ScheduleKind
 from target.network.certificates import list_expiry_dates
 from target.replication.data_path.status_report import build_pair_status, get_host_service
 from target.runtime.background_tasks import BackgroundTasks

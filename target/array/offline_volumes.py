@@ -9,8 +9,6 @@ from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
 from storage_model.errors import UserError
-from storage_model.health.facts import CauseKind
-from storage_model.management.groups import Member
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_failover_ready
@@ -23,6 +21,8 @@ from target.array.store_identity import ForeignFileOfOtherSize, ForeignStore
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
+from target.model.health.facts import CauseKind
+from target.model.management.groups import Member
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.state.metadata_store import MetadataStore

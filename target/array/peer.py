@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import cached_property
 
 from storage_model.errors import UserError
-from storage_model.health.facts import GreetingFacts
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
@@ -23,6 +22,7 @@ from storage_model.volume import VolumeError
 from target.array.peer_release import PeerRelease
 from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
+from target.model.health.facts import GreetingFacts
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl
 from target.replication.control.first_contact import FirstContact

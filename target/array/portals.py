@@ -2,9 +2,9 @@
 
 import socket
 
-from storage_model.management.hosts import Portal
 from storage_model.options.address import format_address, is_wildcard_address, split_address
 from target.array.array import Array
+from target.model.management.hosts import Portal
 
 
 def list_portals(array: Array) -> tuple[Portal, ...]:

@@ -1,10 +1,10 @@
 """The hosts of an active/passive quorum disk and their shims, from an array's access rules and sessions. [IO]"""
 
-from storage_model.health.facts import QuorumHost
 from storage_model.nexus import normalise_name
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from target.iscsi.access import ALLOW_ALL
 from target.iscsi.portal import IscsiPortal
+from target.model.health.facts import QuorumHost
 from target.scsi.unit.lun_mask import NO_RULES, LunMask
 
 

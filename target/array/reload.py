@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Catalog
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.array import Array
@@ -46,6 +45,7 @@ from target.configuration.schema import Document
 from target.configuration.site_record import SiteRecord
 from target.configuration.volume_files import keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
+from target.model.management.catalog import Catalog
 from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all

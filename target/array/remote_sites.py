@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from storage_model.health.facts import CatalogProblem, Conflict
-from storage_model.management.backup import ScheduleStatus
-from storage_model.management.catalog import Catalog
-from storage_model.management.groups import Groups
-from storage_model.management.rules import SiteInventory, find_conflicts
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
+from target.model.health.facts import CatalogProblem, Conflict
+from target.model.management.backup import ScheduleStatus
+from target.model.management.catalog import Catalog
+from target.model.management.groups import Groups
+from target.model.management.rules import SiteInventory, find_conflicts
 from target.replication.link.rpc import RpcHandler
 from target.replication.link.tls import LinkTls
 from target.replication.witness.registers import NoWitness, ReplaceableWitness, WitnessClient

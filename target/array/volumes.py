@@ -18,7 +18,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.management.groups import Groups
 from storage_model.nexus import normalise_name
 from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotRecord, SnapshotState
@@ -51,6 +50,7 @@ from target.configuration.reload import check_new_size
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.iscsi.access import AccessRule
+from target.model.management.groups import Groups
 from target.runtime.background_tasks import BackgroundTasks, RunningTasks, gather_all
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit

@@ -12,10 +12,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from hashlib import sha256
 from typing import NamedTuple
 
-from storage_model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
 from storage_model.pair.digests import DIGEST_BYTES, compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from target.backup.images import Image
+from target.model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.replication.replica.throttle import Throttle
 
 MAX_BATCHES = 16

@@ -6,7 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from storage_model.backup.protocol import (
+from storage_model.pair.digests import compute_digests
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.volume import Buffer, Extent
+from target.model.backup.protocol import (
     HASH,
     READ,
     SCAN,
@@ -16,9 +19,6 @@ from storage_model.backup.protocol import (
     VaultAccess,
     WriteRequest,
 )
-from storage_model.pair.digests import compute_digests
-from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.volume import Buffer, Extent
 from target.runtime.background_tasks import gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import VolumeSnapshots

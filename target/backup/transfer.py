@@ -15,7 +15,13 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
-from storage_model.backup.protocol import (
+from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.snapshot import TRANSFER_NAME, SnapshotKind, SnapshotState
+from storage_model.volume import VolumeError
+from target.backup.copier import Copier, format_checksum, select_all
+from target.backup.images import SnapshotImage, VaultImage, VolumeImage
+from target.model.backup.protocol import (
     BEGIN,
     COMMIT,
     VERIFY,
@@ -28,12 +34,6 @@ from storage_model.backup.protocol import (
     VaultAccess,
     VolumeShape,
 )
-from storage_model.errors import UserError
-from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.snapshot import TRANSFER_NAME, SnapshotKind, SnapshotState
-from storage_model.volume import VolumeError
-from target.backup.copier import Copier, format_checksum, select_all
-from target.backup.images import SnapshotImage, VaultImage, VolumeImage
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.change_tracker import ChangeTracker
 from target.snapshots.interfaces import SnapshotLost

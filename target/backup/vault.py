@@ -11,9 +11,16 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, TypeAlias
 
-from storage_model.backup import protocol
-from storage_model.backup.periods import Retention, select_retained
-from storage_model.backup.protocol import (
+from storage_model.errors import UserError
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.snapshot import PointOrigin, SnapshotKind, SnapshotRecord, find_problem
+from storage_model.volume import SpaceExhausted
+from target.backup.copier import Copier, format_checksum, select_all
+from target.backup.images import Image, SnapshotImage, VolumeImage
+from target.model.backup import protocol
+from target.model.backup.periods import Retention, select_retained
+from target.model.backup.protocol import (
     Base,
     BeginRequest,
     Begun,
@@ -28,14 +35,7 @@ from storage_model.backup.protocol import (
     VolumeShape,
     WriteRequest,
 )
-from storage_model.errors import UserError
-from storage_model.management.command import CommandSpec, RequestT, ResultT
-from storage_model.options.sizes import format_bytes
-from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.snapshot import PointOrigin, SnapshotKind, SnapshotRecord, find_problem
-from storage_model.volume import SpaceExhausted
-from target.backup.copier import Copier, format_checksum, select_all
-from target.backup.images import Image, SnapshotImage, VolumeImage
+from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.runtime.background_tasks import BackgroundTasks, RunningTasks
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost

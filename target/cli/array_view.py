@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from storage_model.options.sizes import format_bytes
-from storage_model.protocol.array_report import ArrayReport, UnitReport
+from target.model.array_report import ArrayReport, UnitReport
 
 _UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "RESERVED", "BACKING STORE"
 _SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"

@@ -10,10 +10,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from storage_model.errors import UserError
-from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
-from storage_model.management.plan import Plan
 from storage_model.process.locations import SYSTEM_STATE_DIR
-from storage_model.protocol.management import JsonObject
 from target.api.client import ApiClient, CannotConnect, decode_result
 from target.cli.arguments import UsageError
 from target.cli.command import AddArguments, Command, print_error
@@ -26,6 +23,9 @@ from target.cli.connection import (
     select_endpoints,
 )
 from target.cli.progress_view import ProgressView
+from target.model.api import JsonObject
+from target.model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
+from target.model.management.plan import Plan
 from target.pair_control.exit_codes import OK
 
 if TYPE_CHECKING:

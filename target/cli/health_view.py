@@ -4,8 +4,10 @@ from collections import Counter
 from collections.abc import Sequence
 from datetime import date, datetime
 
-from storage_model.health.facts import Service
-from storage_model.health.report import (
+from storage_model.options.sizes import format_bytes
+from target.cli.array_view import format_table
+from target.model.health.facts import Service
+from target.model.health.report import (
     QUORUM_DISK,
     Finding,
     Health,
@@ -15,8 +17,6 @@ from storage_model.health.report import (
     SiteSummary,
     VolumeHealth,
 )
-from storage_model.options.sizes import format_bytes
-from target.cli.array_view import format_table
 
 MAX_LINES_PER_KIND = 5
 MAX_SCHEDULE_LINES = 10

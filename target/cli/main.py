@@ -7,10 +7,10 @@ import signal
 import sys
 
 from storage_model.errors import ErrorCode, PairvolError, UserError, fix_for_file
-from storage_model.protocol.management import Failure
 from storage_model.volume import VolumeError
 from target.cli.arguments import UsageError, parse_arguments
 from target.cli.command import Command, print_error
+from target.model.api import Failure
 from target.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, USER_ERROR
 
 

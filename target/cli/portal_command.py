@@ -6,11 +6,11 @@ from contextlib import closing
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.formats import to_json_value
-from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
-from storage_model.management.plan import Plan
 from target.cli.client import Runner, print_plan, print_result
 from target.cli.progress_view import ProgressView
 from target.cli.scsi_pairs import ScsiPairs
+from target.model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
+from target.model.management.plan import Plan
 from target.pair_control.access import PairAccess
 from target.pair_control.commands import Operator
 from target.pair_control.exit_codes import OK

@@ -5,10 +5,10 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 
-from storage_model.management.progress import Progress
 from storage_model.options.sizes import format_bytes
 from target.cli.command import print_error
 from target.cli.live_output import LiveOutput
+from target.model.management.progress import Progress
 
 _BAR_WIDTH = 20
 _LATEST_SAMPLE_WEIGHT = 0.3

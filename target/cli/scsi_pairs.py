@@ -12,10 +12,10 @@ from initiator_shim.pair_client import (
     report_pair_status,
     send_pair_control,
 )
-from storage_model.management.pair import PairUsage
-from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
+from target.model.array_report import ArrayReport
+from target.model.management.pair import PairUsage
 from target.pair_control.access import Rejection
 from target.pair_control.display import PairUnit
 
@@ -59,7 +59,7 @@ class ScsiPairs:
 
     async def report_array(self) -> ArrayReport:
         lun = min(await report_luns(self._executor, self._timeout), default=0)
-        return await report_array(self._executor, lun, self._timeout)
+        return await report_array(self._executor, lun, self._timeout, ArrayReport)
 
     async def fetch_usage(self, units: Sequence[PairUnit]) -> PairUsage:
         """Return no usage, because no CDB reports it. A plan then assumes that each replica has its own writes."""

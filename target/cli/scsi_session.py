@@ -21,13 +21,11 @@ from initiator_shim.initiator.session_errors import (
 from initiator_shim.initiator.transport import IscsiSession, RetryingSession
 from initiator_shim.pair_client import PairCommandFailed, report_array
 from storage_model.errors import ErrorCode, UserError
-from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.options.address import Address, format_address
 from storage_model.process.locations import (
     ADMIN_SOCKET,
     ISCSI_SOCKET,
 )
-from storage_model.protocol.management import SESSION_HEADER
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import LoginStatus
 from target.api.client import ApiClient
@@ -39,6 +37,9 @@ from target.cli.connection import (
     is_portal,
     select_endpoints,
 )
+from target.model.api import SESSION_HEADER
+from target.model.array_report import ArrayReport
+from target.model.management.command import CommandSpec, RequestT, ResultT
 
 _API_FIX = (
     "on the array's machine, use -a STATE_DIR, which needs no account; elsewhere, use the profile that"
@@ -64,7 +65,7 @@ async def find_api(session: IscsiSession, timeout: float) -> ApiClient:
         return ApiClient.on_admin_socket(session.state_dir, timeout)
     lun = min(await report_luns(session, timeout), default=0)
     try:
-        state_dir = (await report_array(session, lun, timeout)).state_dir
+        state_dir = (await report_array(session, lun, timeout, ArrayReport)).state_dir
     except PairCommandFailed:
         state_dir = ""
     if not (state_dir and _is_accessible(Path(state_dir, ADMIN_SOCKET))):

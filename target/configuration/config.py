@@ -14,8 +14,6 @@ from msgspec import NODEFAULT, Meta, field
 from msgspec.structs import asdict
 
 from storage_model.errors import UserError
-from storage_model.management.groups import Member
-from storage_model.management.rules import MAX_ACCESS_RULES
 from storage_model.options.address import Address, split_address
 from storage_model.options.broker import Broker
 from storage_model.options.sizes import format_exact_size, parse_size
@@ -47,6 +45,8 @@ from target.configuration.schema import (
 )
 from target.configuration.volumes import MAX_VOLUMES, NAME, VolumeConfig
 from target.configuration.witness import WitnessConfig
+from target.model.management.groups import Member
+from target.model.management.rules import MAX_ACCESS_RULES
 
 _PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")
 

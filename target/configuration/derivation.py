@@ -13,8 +13,6 @@ from ipaddress import ip_network
 from pathlib import PurePath
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Account, Catalog, Mode, VolumeSettings
-from storage_model.management.witness import WitnessSettings
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
 from storage_model.pair.states import FenceLevel
@@ -27,6 +25,8 @@ from target.configuration.schema import Document, Origin, Table
 from target.configuration.site_record import Setup, SiteRecord, VolumeRecord
 from target.configuration.volumes import MAX_LUN, VolumeConfig, check_name
 from target.configuration.witness import WitnessConfig, parse_endpoint
+from target.model.management.catalog import Account, Catalog, Mode, VolumeSettings
+from target.model.management.witness import WitnessSettings
 from target.network.key_pair import KeyPair
 
 NOBODY = "iqn.2026-11.org.pairvol:nobody"

@@ -7,8 +7,6 @@ from typing import Annotated
 from msgspec import field
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Mode
-from storage_model.management.groups import Member
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
@@ -23,6 +21,8 @@ from target.configuration.schema import (
     one_of,
 )
 from target.configuration.volumes import NAME, VolumeConfig
+from target.model.management.catalog import Mode
+from target.model.management.groups import Member
 
 
 def _parse_fence(text: str, where: str) -> FenceLevel:

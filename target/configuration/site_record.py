@@ -9,13 +9,13 @@ from dataclasses import replace
 from msgspec import field
 
 from storage_model.formats import Stored, Uint16, Unsigned
-from storage_model.management.catalog import VolumeSettings
-from storage_model.management.catalog_version import Change
-from storage_model.management.configuration import POOL_PREFIX
 from storage_model.options.address import Address
 from target.configuration.api_listener import ApiListener
 from target.configuration.portals import DEFAULT_GROUP_TAG
 from target.configuration.volumes import Pending
+from target.model.management.catalog import VolumeSettings
+from target.model.management.catalog_version import Change
+from target.model.management.configuration import POOL_PREFIX
 from target.network.key_pair import KeyPair
 
 

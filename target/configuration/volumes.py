@@ -7,7 +7,6 @@ from typing import Annotated
 from msgspec import Meta, field
 
 from storage_model.errors import UserError
-from storage_model.health.facts import VolumeVerb
 from storage_model.options.sizes import check_whole_blocks, format_exact_size, parse_size
 from target.configuration.device_profiles.profile import DeviceProfile
 from target.configuration.schema import (
@@ -21,6 +20,7 @@ from target.configuration.schema import (
     Table,
     one_of,
 )
+from target.model.health.facts import VolumeVerb
 from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
 
 MAX_VOLUMES = 4096

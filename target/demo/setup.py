@@ -6,7 +6,6 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
-from storage_model.management.hosts import HostAddResult
 from target.demo.options import SITE_NAMES, FailedComponent, Options
 from target.demo.sites import DATA, QUORUM, SHARED, TIMEOUT_SECONDS, DemoSite, Sites, run_command
 from target.demo.transcript import Transcript
@@ -16,6 +15,7 @@ from target.harness.processes import ChildProcess, free_port
 from target.harness.site import SiteProcess
 from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
+from target.model.management.hosts import HostAddResult
 
 _LOOPBACK = "127.0.0.1"
 

@@ -8,8 +8,6 @@ from typing import Any, NamedTuple
 
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.transport import IscsiSession
-from storage_model.health.report import Kind
-from storage_model.management.catalog import Account
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus
@@ -19,6 +17,8 @@ from target.faults.proxy import LinkProxy
 from target.harness.arrays import NamedTarget, Shim
 from target.harness.site import SiteProcess
 from target.harness.waiting import wait_until
+from target.model.health.report import Kind
+from target.model.management.catalog import Account
 
 TIMEOUT_SECONDS = 60.0
 """The limit for a login or a change of state, on a busy machine."""

@@ -9,8 +9,6 @@ from initiator_shim.config import DEFAULT_DEADLINE_SECONDS, ShimConfig
 from initiator_shim.device import Device
 from initiator_shim.service import serve_shim
 from storage_model.errors import UserError
-from storage_model.management.command import CommandSpec, RequestT, ResultT
-from storage_model.management.hosts import HOST_ADD, HostAddRequest
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_status import PairStatus
@@ -19,6 +17,8 @@ from target.array.fault_control.control import Testbed
 from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
 from target.embedded.array import IscsiArray, expand_host_name
+from target.model.management.command import CommandSpec, RequestT, ResultT
+from target.model.management.hosts import HOST_ADD, HostAddRequest
 from target.replication.control.control import PairControl
 
 _REQUEST_TIMEOUT_SECONDS = 30.0

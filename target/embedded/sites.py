@@ -14,9 +14,6 @@ from pathlib import Path
 from typing import TypeVar
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Mode
-from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest
-from storage_model.management.witness import WitnessSettings
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
@@ -29,6 +26,9 @@ from target.configuration.derivation import NOBODY
 from target.embedded.network import Link, Witness, reserve_port
 from target.embedded.site import Site
 from target.management.setup.commands import SiteOptions, init, join
+from target.model.management.catalog import Mode
+from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest
+from target.model.management.witness import WitnessSettings
 
 _T = TypeVar("_T")
 

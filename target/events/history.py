@@ -27,8 +27,8 @@ from contextvars import ContextVar
 from itertools import islice, takewhile
 from pathlib import Path
 
-from storage_model.management.events import Event, make_printable
 from storage_model.process.version import VERSION
+from target.model.management.events import Event, make_printable
 
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 

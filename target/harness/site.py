@@ -7,14 +7,14 @@ from typing import Any
 
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_pair_status
-from storage_model.health.report import Health
 from storage_model.process.locations import ISCSI_SOCKET
-from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import PairStatus
 from target.api.client import ApiClient
 from target.harness.arrays import ArrayProgram
 from target.harness.processes import ProcessResult, run_to_end
+from target.model.api import JsonObject
+from target.model.health.report import Health
 
 _COMMAND_TIMEOUT_SECONDS = 120.0
 

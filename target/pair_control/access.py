@@ -8,13 +8,13 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from storage_model.management.pair import PairUsage
-from storage_model.management.progress import Progress
 from storage_model.pair.states import Refusal
-from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.site_names import SiteNames
+from target.model.array_report import ArrayReport
+from target.model.management.pair import PairUsage
+from target.model.management.progress import Progress
 from target.pair_control.display import PairUnit
 from target.pair_control.exit_codes import exit_code_text
 

@@ -12,9 +12,15 @@ from dataclasses import dataclass, replace
 from typing import NoReturn, Protocol
 
 from storage_model.errors import UserError
-from storage_model.health.group_advice import find_resync_tear
-from storage_model.health.report import Kind, VolumeHealth
-from storage_model.management.pair import (
+from storage_model.options.sizes import parse_copy_rate
+from storage_model.pair.protection import Protection
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.protocol.pair_json import INCONSISTENT_SIDES
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.model.health.group_advice import find_resync_tear
+from target.model.health.report import Kind, VolumeHealth
+from target.model.management.pair import (
     ActivateRequest,
     ActivateResult,
     PairResult,
@@ -29,14 +35,8 @@ from storage_model.management.pair import (
     WaitRequest,
     WaitState,
 )
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.progress import Progress
-from storage_model.options.sizes import parse_copy_rate
-from storage_model.pair.protection import Protection
-from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_json import INCONSISTENT_SIDES
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.progress import Progress
 from target.pair_control.access import PairAccess, Reporter, refresh_status
 from target.pair_control.display import PairUnit, format_protection, is_in_target_state
 from target.pair_control.hints import general_hint

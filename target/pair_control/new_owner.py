@@ -8,12 +8,12 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 
 from storage_model.errors import UserError
-from storage_model.health.facts import QuorumHost, list_candidates
-from storage_model.health.report import MAX_LISTED_NAMES
-from storage_model.management.hosts import expand_short_name
-from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.nexus import ITNexus, is_full_name
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.model.health.facts import QuorumHost, list_candidates
+from target.model.health.report import MAX_LISTED_NAMES
+from target.model.management.hosts import expand_short_name
+from target.model.management.pair import PairUsage, ReplicaUsage
 
 _UNKNOWN_USAGE = ReplicaUsage(quorum_hosts=(QuorumHost("*"),))
 """The usage to assume if the array does not show its access rules to this session."""

@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
-from storage_model.management.pair import ByteRange, VerifyPhase, VolumeVerify
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import TRANSITIONS, VERIFY_REFUSALS, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_cdb import (
@@ -16,6 +15,7 @@ from storage_model.protocol.pair_cdb import (
 )
 from storage_model.protocol.pair_json import format_repair_command, good_side, sides_needing_force
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
+from target.model.management.pair import ByteRange, VerifyPhase, VolumeVerify
 from target.pair_control.access import PairAccess, Rejection, Reporter
 from target.pair_control.display import PairUnit, is_in_target_state
 from target.pair_control.exit_codes import (

@@ -7,13 +7,13 @@ run unchanged. A loss is a side effect: a host's disk, reservations, or writes t
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from storage_model.health.report import list_names
-from storage_model.management.pair import PairUsage, ReplicaUsage
-from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.model.health.report import list_names
+from target.model.management.pair import PairUsage, ReplicaUsage
+from target.model.management.plan import Loss, LossKind, Plan
 from target.pair_control.takeover import TakeoverMethod
 
 

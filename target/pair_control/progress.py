@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable, Sequence
 
-from storage_model.health.report import list_names
-from storage_model.management.progress import Progress
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ImageState, PairStatus, VerifyState
+from target.model.health.report import list_names
+from target.model.management.progress import Progress
 from target.pair_control.display import PairUnit
 
 

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from storage_model.errors import UnknownName, UserError, suggest_name
-from storage_model.health.headline import select_volumes
-from storage_model.health.report import Health, list_names
 from storage_model.pair.states import PairState
-from storage_model.protocol.array_report import UnitReport
 from storage_model.protocol.pair_status import StatusFlag
+from target.model.array_report import UnitReport
+from target.model.health.headline import select_volumes
+from target.model.health.report import Health, list_names
 from target.pair_control.access import PairAccess
 from target.pair_control.display import PairUnit, select_by_name, select_group
 

@@ -1,7 +1,7 @@
 """The commands ``health`` and ``status``. They also run in the client, for an array that has only iSCSI portals. [C]"""
 
-from storage_model.health.report import Health
-from storage_model.management.status import HealthRequest, Status, StatusRequest
+from target.model.health.report import Health
+from target.model.management.status import HealthRequest, Status, StatusRequest
 from target.pair_control.access import PairAccess
 from target.pair_control.display import format_owners
 from target.pair_control.progress import format_copy_details, list_progress

@@ -9,14 +9,14 @@ from datetime import datetime
 from functools import partial
 
 from storage_model.errors import UserError
-from storage_model.health.group_advice import find_takeover_tear
-from storage_model.health.report import list_names
-from storage_model.management.pair import PairUsage
-from storage_model.management.plan import Plan
 from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
+from target.model.health.group_advice import find_takeover_tear
+from target.model.health.report import list_names
+from target.model.management.pair import PairUsage
+from target.model.management.plan import Plan
 from target.pair_control.access import PairAccess, Reporter, refresh_status
 from target.pair_control.display import PairUnit
 from target.pair_control.exit_codes import EX_VOLCUR, OK

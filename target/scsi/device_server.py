@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
-from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PAIR_CONTROL_IN, PairIn, decode_pair_control_in
 from storage_model.protocol.unit_frames import UnitChange
 from storage_model.site_names import SiteNames
@@ -32,6 +31,7 @@ from storage_model.volume import (
     VolumeError,
 )
 from target.faults.injector import FaultInjector
+from target.model.array_report import ArrayReport
 from target.runtime.completion import Completion
 from target.scsi.admission import Admission
 from target.scsi.check_condition import build_check_condition, end_task, map_volume_error

@@ -14,8 +14,8 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
 
 from storage_model.errors import UserError
-from storage_model.management.events import make_printable
 from storage_model.process.locations import fix_for_path, is_confined
+from target.model.management.events import make_printable
 from target.volumes.file_opening import IMPORTED_CONTAINERS, check_no_other_writer, identify_container
 
 _HEADER_BYTES = 16384  # includes the descriptor that a sparse VMDK embeds

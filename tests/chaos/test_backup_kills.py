@@ -15,7 +15,6 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from scripts.harness.managed_sites import ManagedSite
-from storage_model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -24,6 +23,7 @@ from target.backup.copier import Copier
 from target.backup.transfer import download
 from target.harness.waiting import wait_until
 from target.management.backup.transport import VaultClient
+from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from tests.support.backups import SECONDS, SIZE_BYTES, Installation, find_volume, running_installation, using
 from tests.support.fake_disk import FakeDisk
 from tests.support.pair_of_arrays import write_cdb

@@ -28,7 +28,7 @@ class Mutant(NamedTuple):
 MUTANTS = [
     Mutant(
         "mapping-stays-at-one-site",
-        "storage_model/management/catalog.py",
+        "target/model/management/catalog.py",
         "each.site == site or each.volume in self.volumes",
         "each.site == site",
         "volume-pair/healthy/local/berlin",
@@ -56,7 +56,7 @@ MUTANTS = [
     ),
     Mutant(
         "loss-needs-no-confirmation",
-        "storage_model/management/plan.py",
+        "target/model/management/plan.py",
         "if self.losses and not is_forced:",
         "if False:",
         "host-unmap/host-logged-in/stretched/berlin",

@@ -2,9 +2,9 @@
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import split_address
-from storage_model.protocol.management import JsonObject
 from target.api.client import ApiClient
 from target.harness.processes import free_port
+from target.model.api import JsonObject
 from tests.support.management import TIMEOUT_SECONDS
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from storage_model.protocol.management import JsonObject
 from target.harness.processes import running
 from target.harness.waiting import wait_until
+from target.model.api import JsonObject
 from tests.support.pair_of_arrays import read_cdb, write_cdb
 
 SIZE_BYTES = 4 << 20

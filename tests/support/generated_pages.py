@@ -22,8 +22,6 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from scripts.benchmark import chart
 from scripts.benchmark.report import CHART, PAGE_PARTS, PUBLISHED, Report
-from storage_model.health.report import ScheduleSummary
-from storage_model.management.backup import ScheduleKind, ScheduleStatus
 from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
@@ -35,6 +33,8 @@ from target.configuration.config import list_sections
 from target.configuration.schema import Key, Table, list_keys, write_value
 from target.management.services.web.metrics import render_metrics
 from target.management.services.web.status import build_status
+from target.model.health.report import ScheduleSummary
+from target.model.management.backup import ScheduleKind, ScheduleStatus
 from target.testing import ArrayPair
 from tests.support.pages import ROOT, pages
 

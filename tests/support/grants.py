@@ -2,7 +2,7 @@
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
-from storage_model.protocol.management import JsonObject
+from target.model.api import JsonObject
 
 _READ_FIRST_BLOCK = bytes((0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0))
 

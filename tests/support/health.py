@@ -1,11 +1,11 @@
 """A sample pair status and the health report for a single pair, for tests that have no array."""
 
-from storage_model.health.evaluate import evaluate_health
-from storage_model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts
-from storage_model.health.report import Health
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.cli.health_view import format_health
+from target.model.health.evaluate import evaluate_health
+from target.model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts
+from target.model.health.report import Health
 
 LINKED = StatusFlag.QUORUM | StatusFlag.LINK_UP | StatusFlag.CONFIGURED
 P_VOL = PairStatus(

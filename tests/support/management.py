@@ -7,10 +7,10 @@ from typing import Any
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import run_module
 from storage_model.process.locations import ISCSI_SOCKET
-from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.api.client import ApiClient
 from target.harness.processes import ProcessResult
+from target.model.api import JsonObject
 
 TIMEOUT_SECONDS = 60.0
 

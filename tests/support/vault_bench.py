@@ -5,11 +5,11 @@ import time
 from collections.abc import Collection
 from itertools import count
 
-from storage_model.backup.protocol import RecoveryPoint, VolumeShape
 from target.backup.copier import Copier
 from target.backup.images import VolumeImage
 from target.backup.transfer import Upload, download
 from target.backup.vault import Vault
+from target.model.backup.protocol import RecoveryPoint, VolumeShape
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.snapshot_volume import SnapshotVolume
 from tests.support.fake_disk import FakeDisk

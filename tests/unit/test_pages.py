@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from scripts.benchmark.report import CHART
-from storage_model.health.report import Kind
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense_codes import AscAscq
+from target.model.health.report import Kind
 from target.pair_control.display import PairUnit, as_json
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES

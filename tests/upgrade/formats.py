@@ -50,7 +50,7 @@ _CONSTANTS = re.compile(
     r"|target\.snapshots\.\w+\.(SECTOR_BYTES|_DATA|_ZEROS|_PRESENT)"
 )
 """The qualified names of the constants that are part of a format."""
-_OPEN_ENUMS = frozenset({"storage_model.health.report.Kind"})
+_OPEN_ENUMS = frozenset({"target.model.health.report.Kind"})
 """The enums that may gain values, because only reports to the operator contain them."""
 
 

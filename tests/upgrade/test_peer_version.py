@@ -10,12 +10,12 @@ import pytest
 
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
 from storage_model.errors import UserError
-from storage_model.health.report import Finding, Health, Kind, Level
 from storage_model.process.locations import SITE_RECORD_FILE
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS
 from target.harness.processes import ProcessResult, run_to_end
 from target.harness.waiting import wait_until
+from target.model.health.report import Finding, Health, Kind, Level
 from target.replication.witness.key_file import FILE_NAME, KeyDatabase
 
 pytestmark = pytest.mark.slow

@@ -21,12 +21,12 @@ from storage_model.options.address import Address, format_address, is_loopback
 from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
 from storage_model.process.tcp import listen_http
-from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.array.fault_control.control import MAX_BLOCK_IO_BYTES, Testbed
 from target.configuration.device_profiles.files import SHIPPED
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
+from target.model.api import JsonObject
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN, _PORT, _FAULT = r"/luns/{lun:\d{1,5}}", r"/ports/{port:\d{1,5}}", r"/faults/{id:\d{1,18}}"

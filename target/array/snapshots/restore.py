@@ -15,10 +15,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.management.progress import Progress
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.volumes import ServedVolumes
+from target.model.management.progress import Progress
 from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:

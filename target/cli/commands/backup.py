@@ -6,9 +6,14 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 
-from storage_model.backup.periods import format_age, format_interval
-from storage_model.backup.protocol import RecoveryPoint
-from storage_model.management.backup import (
+from storage_model.options.sizes import format_bytes
+from target.cli.array_view import format_table
+from target.cli.client import array_command
+from target.cli.commands.snapshot import NAME_HELP, add_notes, format_restored_volumes
+from target.cli.connection import SiteRule
+from target.model.backup.periods import format_age, format_interval
+from target.model.backup.protocol import RecoveryPoint
+from target.model.management.backup import (
     BACKUP_ADD,
     BACKUP_LIST,
     BACKUP_PROMOTE,
@@ -23,11 +28,6 @@ from storage_model.management.backup import (
     ScheduleResult,
     VaultResult,
 )
-from storage_model.options.sizes import format_bytes
-from target.cli.array_view import format_table
-from target.cli.client import array_command
-from target.cli.commands.snapshot import NAME_HELP, add_notes, format_restored_volumes
-from target.cli.connection import SiteRule
 from target.pair_control.exit_codes import OK, USER_ERROR
 
 _ADD_EPILOG = """\

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import tomli_w
 
-from storage_model.management.configuration import CONFIG_SHOW, RELOAD, ReloadResult
-from storage_model.protocol.management import JsonObject
 from target.cli.client import array_command
 from target.cli.command import SURPLUS_WORD, LocalCommand
 from target.cli.connection import SiteRule
+from target.model.api import JsonObject
+from target.model.management.configuration import CONFIG_SHOW, RELOAD, ReloadResult
 from target.pair_control.exit_codes import OK
 
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 from datetime import datetime
 
 from storage_model.errors import UserError
-from storage_model.management.events import EVENTS, EventsRequest, EventsResult
 from target.api.client import ApiClient
 from target.cli.client import array_command, print_result
 from target.cli.connection import SiteRule
+from target.model.management.events import EVENTS, EventsRequest, EventsResult
 
 _FOLLOW_SECONDS = 1.0
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}

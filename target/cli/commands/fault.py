@@ -7,14 +7,14 @@ from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_fault
-from storage_model.management.command import IS_CHANGED
-from storage_model.management.plan import Plan
-from storage_model.protocol.array_report import UnitReport
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.standards.scsi_sense import AscAscq
 from target.cli.client import ScsiCommand, add_json, print_plan
 from target.cli.connection import SiteRule
 from target.cli.scsi_pairs import ScsiPairs
+from target.model.array_report import UnitReport
+from target.model.management.command import IS_CHANGED
+from target.model.management.plan import Plan
 from target.pair_control.exit_codes import OK
 from target.pair_control.hints import general_hint
 from target.pair_control.selection import find_volume

@@ -9,8 +9,12 @@ from typing import Any
 from initiator_shim.chap_arguments import load_account
 from initiator_shim.config import DEFAULT_LISTEN
 from storage_model.errors import UserError
-from storage_model.management.catalog import Account
-from storage_model.management.hosts import (
+from target.cli.array_view import format_table
+from target.cli.client import Call, array_command, choosing_command
+from target.cli.command import SURPLUS_WORD
+from target.cli.connection import SiteRule
+from target.model.management.catalog import Account
+from target.model.management.hosts import (
     HOST_ADD,
     HOST_LIST,
     HOST_REMOVE,
@@ -23,10 +27,6 @@ from storage_model.management.hosts import (
     ListedHost,
     Portal,
 )
-from target.cli.array_view import format_table
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.command import SURPLUS_WORD
-from target.cli.connection import SiteRule
 
 MULTIPATH_CONF = """\
 devices {

@@ -3,11 +3,11 @@
 import argparse
 import time
 
-from storage_model.management.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
 from target.cli.array_view import format_table
 from target.cli.client import array_command
 from target.cli.connection import SiteRule
 from target.cli.progress_view import format_progress
+from target.model.management.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
 
 _CANCEL_EPILOG = """\
 The job's changes so far stay, as after a crash, and repeating its command completes them. A copy that it has started

@@ -4,8 +4,13 @@ import argparse
 from collections.abc import Sequence
 from typing import get_args
 
-from storage_model.health.report import VolumeHealth
-from storage_model.management.pair import (
+from storage_model.options.sizes import format_bytes, parse_copy_rate
+from target.cli.client import add_name, array_command
+from target.cli.command import SURPLUS_WORD
+from target.cli.connection import SiteRule, parse_seconds
+from target.cli.selection import add_owner
+from target.model.health.report import VolumeHealth
+from target.model.management.pair import (
     PAIR_RESYNC,
     PAIR_SPLIT,
     PAIR_SWAP,
@@ -22,11 +27,6 @@ from storage_model.management.pair import (
     VolumeVerify,
     WaitState,
 )
-from storage_model.options.sizes import format_bytes, parse_copy_rate
-from target.cli.client import add_name, array_command
-from target.cli.command import SURPLUS_WORD
-from target.cli.connection import SiteRule, parse_seconds
-from target.cli.selection import add_owner
 from target.pair_control.commands import check_resync
 from target.pair_control.exit_codes import NOT_REACHED, OK
 from target.pair_control.steps import parse_owner

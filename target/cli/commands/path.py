@@ -7,7 +7,6 @@ import os
 from collections.abc import Awaitable, Callable
 
 from storage_model.errors import ErrorCode, UserError
-from storage_model.management.command import IS_CHANGED
 from target.cli.array_view import format_table
 from target.cli.command import LocalCommand
 from target.cli.paths.commands import print_problem
@@ -15,6 +14,7 @@ from target.cli.paths.grants import Grants, Holder, Installation, open_grants
 from target.cli.paths.needs import Need
 from target.cli.paths.permissions import Account, Use
 from target.cli.systemd import ARRAY_SERVICE
+from target.model.management.command import IS_CHANGED
 from target.volumes.block_device import find_stable_path
 
 _GRANT_EPILOG = """\

@@ -5,8 +5,14 @@ import time
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.management.api_access import API_SET, ApiSetRequest, ApiSetResult
-from storage_model.management.configuration import (
+from target.cli.array_view import format_table
+from target.cli.client import Call, array_command, choosing_command
+from target.cli.command import LocalCommand
+from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
+from target.cli.connection import SiteRule
+from target.model.api import DEFAULT_API_PORT
+from target.model.management.api_access import API_SET, ApiSetRequest, ApiSetResult
+from target.model.management.configuration import (
     PORTAL_SET,
     STORE_SET,
     WEB_SET,
@@ -17,7 +23,7 @@ from storage_model.management.configuration import (
     WebSetRequest,
     WebSetResult,
 )
-from storage_model.management.grants import (
+from target.model.management.grants import (
     GRANT_LIST,
     GRANT_REVOKE,
     GRANT_ROTATE,
@@ -25,7 +31,7 @@ from storage_model.management.grants import (
     GrantListResult,
     GrantRotateResult,
 )
-from storage_model.management.link import (
+from target.model.management.link import (
     LINK_MOVE,
     LINK_RECONNECT,
     LINK_REKEY,
@@ -36,7 +42,7 @@ from storage_model.management.link import (
     LinkRekeyResult,
     LinkTrustResult,
 )
-from storage_model.management.site import (
+from target.model.management.site import (
     SITE_LIST,
     SITE_REMOVE,
     SITE_REPLACE,
@@ -44,12 +50,6 @@ from storage_model.management.site import (
     SiteRemoveResult,
     SiteReplaceResult,
 )
-from storage_model.protocol.management import DEFAULT_API_PORT
-from target.cli.array_view import format_table
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.command import LocalCommand
-from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
-from target.cli.connection import SiteRule
 
 _EPILOG = """\
 Run this on the machine of the site that survives. Nothing changes until the token is used. Then the lost machine is

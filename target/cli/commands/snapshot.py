@@ -6,15 +6,19 @@ from collections.abc import Iterator
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.management.backup import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
-from storage_model.management.exports import (
+from storage_model.options.sizes import format_bytes
+from target.cli.array_view import format_table
+from target.cli.client import Call, array_command, choosing_command
+from target.cli.connection import SiteRule
+from target.model.management.backup import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
+from target.model.management.exports import (
     SNAPSHOT_EXPORT,
     SNAPSHOT_UNEXPORT,
     ExportRequest,
     ExportResult,
     UnexportResult,
 )
-from storage_model.management.snapshot import (
+from target.model.management.snapshot import (
     ABSENT,
     SNAPSHOT_CREATE,
     SNAPSHOT_DELETE,
@@ -25,10 +29,6 @@ from storage_model.management.snapshot import (
     SnapshotList,
     SnapshotResult,
 )
-from storage_model.options.sizes import format_bytes
-from target.cli.array_view import format_table
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.connection import SiteRule
 
 NAME_HELP = "name of a volume or a group"
 _CREATE_EPILOG = """\

@@ -9,9 +9,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.health.report import Health
-from storage_model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
-from storage_model.protocol.array_report import ArrayReport
 from target.api.client import ApiClient
 from target.cli.array_view import format_array_report
 from target.cli.client import ApiCommand, add_json, add_name, print_result
@@ -20,6 +17,9 @@ from target.cli.health_view import format_health, format_status
 from target.cli.live_output import LiveOutput
 from target.cli.progress_view import RateEstimator, format_progress
 from target.cli.scsi_pairs import ScsiPairs
+from target.model.array_report import ArrayReport
+from target.model.health.report import Health
+from target.model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.pair_control.exit_codes import OK, UNREACHABLE
 from target.pair_control.status import report_health, report_status
 

@@ -4,16 +4,25 @@ import argparse
 import os
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Mode
-from storage_model.management.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
-from storage_model.management.stores import (
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import PairState
+from storage_model.protocol.pair_status import ARMED
+from target.cli.array_view import format_table
+from target.cli.client import array_command
+from target.cli.command import SURPLUS_WORD
+from target.cli.commands.pair import VERIFY
+from target.cli.connection import SiteRule
+from target.cli.portal_command import run_with_cdbs
+from target.model.management.catalog import Mode
+from target.model.management.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
+from target.model.management.stores import (
     VOLUME_ACCEPT,
     VOLUME_MOVE,
     AcceptResult,
     VolumeMoveRequest,
     VolumeMoveResult,
 )
-from storage_model.management.volumes import (
+from target.model.management.volumes import (
     VOLUME_ADD,
     VOLUME_GROW,
     VOLUME_LIST,
@@ -27,15 +36,6 @@ from storage_model.management.volumes import (
     VolumeResult,
     VolumeSetRequest,
 )
-from storage_model.options.sizes import format_bytes
-from storage_model.pair.states import PairState
-from storage_model.protocol.pair_status import ARMED
-from target.cli.array_view import format_table
-from target.cli.client import array_command
-from target.cli.command import SURPLUS_WORD
-from target.cli.commands.pair import VERIFY
-from target.cli.connection import SiteRule
-from target.cli.portal_command import run_with_cdbs
 from target.pair_control.commands import activate
 from target.pair_control.exit_codes import NOT_REACHED, OK
 from target.volumes.block_device import find_stable_path

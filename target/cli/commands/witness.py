@@ -7,7 +7,6 @@ import shlex
 from pathlib import Path
 
 from storage_model.errors import UserError, fix_for_file
-from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 from storage_model.options.secret import SecretSource
 from storage_model.options.token import WitnessToken
 from storage_model.process.locations import default_witness_dir
@@ -19,6 +18,7 @@ from target.cli.command import LocalCommand
 from target.cli.commands.setup import parse_port
 from target.cli.systemd import WITNESS_SERVICE
 from target.management.setup.options import WITNESS_PORT
+from target.model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 
 _MAX_FILE_BYTES = 16 << 10
 _ETCD_OPTIONS = ("ca", "certificate", "private_key", "user", "password_file", "keep_credentials")

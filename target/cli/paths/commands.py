@@ -9,17 +9,17 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.management.backup import BACKUP_PROMOTE, BACKUP_RESTORE
-from storage_model.management.command import DRY_RUN
-from storage_model.management.configuration import POOL_PREFIX, RELOAD, STORE_SET
-from storage_model.management.stores import VOLUME_MOVE
-from storage_model.management.volumes import VOLUME_ADD, VOLUME_REMOVE
-from storage_model.protocol.management import JsonObject
 from target.cli.command import print_error
 from target.cli.paths.grants import Installation, granted_for_command, granted_for_reload
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import Account, Use
 from target.cli.systemd import ARRAY_SERVICE
+from target.model.api import JsonObject
+from target.model.management.backup import BACKUP_PROMOTE, BACKUP_RESTORE
+from target.model.management.command import DRY_RUN
+from target.model.management.configuration import POOL_PREFIX, RELOAD, STORE_SET
+from target.model.management.stores import VOLUME_MOVE
+from target.model.management.volumes import VOLUME_ADD, VOLUME_REMOVE
 from target.volumes.block_device import find_stable_path
 
 

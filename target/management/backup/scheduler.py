@@ -14,21 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from storage_model.backup.periods import find_period
-from storage_model.backup.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VolumeShape
 from storage_model.errors import PairvolError, UserError
-from storage_model.management.backup import ScheduleKind, ScheduleStatus
-from storage_model.management.catalog import (
-    BACKUP,
-    SCHEDULE,
-    BackupSchedule,
-    Mode,
-    Schedule,
-    SnapshotSchedule,
-    name_entry,
-)
-from storage_model.management.rules import list_held
-from storage_model.management.snapshot import SnapshotInfo
 from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
 from storage_model.pair.states import PairRole, PairState
@@ -46,6 +32,20 @@ from target.management.backup.vault_service import VaultService
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.management.reconcile.site_volume import SiteVolume
 from target.management.setup.vault_settings import load_settings
+from target.model.backup.periods import find_period
+from target.model.backup.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VolumeShape
+from target.model.management.backup import ScheduleKind, ScheduleStatus
+from target.model.management.catalog import (
+    BACKUP,
+    SCHEDULE,
+    BackupSchedule,
+    Mode,
+    Schedule,
+    SnapshotSchedule,
+    name_entry,
+)
+from target.model.management.rules import list_held
+from target.model.management.snapshot import SnapshotInfo
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.runtime.background_tasks import RunningTasks
 

@@ -20,17 +20,17 @@ from typing import Any, Self, TypeVar
 
 from msgspec import Raw, msgpack
 
-from storage_model.backup.protocol import BATCH_REGIONS, HASH, LIST, READ, SCAN, WRITE, Done
 from storage_model.errors import UserError, fix_for_listening
-from storage_model.management.command import CommandSpec, RequestT, ResultT
-from storage_model.management.events import make_printable
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
-from storage_model.protocol.management import Failure
 from storage_model.volume import VolumeError
 from target.backup.vault import Vault
+from target.model.api import Failure
+from target.model.backup.protocol import BATCH_REGIONS, HASH, LIST, READ, SCAN, WRITE, Done
+from target.model.management.command import CommandSpec, RequestT, ResultT
+from target.model.management.events import make_printable
 from target.network.dialer import CONNECT_TIMEOUT_SECONDS, WrongServer, describe_network_error, dial
 from target.network.listener import Client, Listener
 

@@ -10,11 +10,7 @@ from collections.abc import Collection, Iterator
 from hashlib import sha256
 from itertools import count
 
-from storage_model.backup.periods import parse_retention
-from storage_model.backup.protocol import VolumeShape
 from storage_model.errors import UserError
-from storage_model.management.backup import ScheduleKind, ScheduleStatus
-from storage_model.management.catalog import VolumeSettings
 from storage_model.process.locations import SECRETS_DIRECTORY
 from storage_model.volume import SpaceExhausted
 from target.array.array import Array
@@ -26,6 +22,10 @@ from target.configuration.volumes import MAX_VOLUMES, Pending, check_name
 from target.management.backup.transport import VaultServer
 from target.management.reconcile.site_volume import SiteVolume
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
+from target.model.backup.periods import parse_retention
+from target.model.backup.protocol import VolumeShape
+from target.model.management.backup import ScheduleKind, ScheduleStatus
+from target.model.management.catalog import VolumeSettings
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context, read_pem
 from target.snapshots.side_file import bitmap_bytes

@@ -9,11 +9,8 @@ from dataclasses import replace
 
 from storage_model.errors import CheckCondition, UserError
 from storage_model.formats import Message
-from storage_model.management.command import Request
-from storage_model.management.pair import PairUsage, ReplicaUsage, UsageRequest
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, Refusal, Side
-from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import (
     ADMIN_INITIATOR_NAME,
     PairControlOut,
@@ -35,6 +32,9 @@ from target.management.execution.context import (
     step,
 )
 from target.management.services.web.status import UNRESTRICTED_NEXUS
+from target.model.array_report import ArrayReport
+from target.model.management.command import Request
+from target.model.management.pair import PairUsage, ReplicaUsage, UsageRequest
 from target.pair_control.access import Rejection
 from target.pair_control.display import PairUnit
 from target.scsi.commands.pair_control import build_unit_status, read_pair_names, request_change, require_pair

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 
-from storage_model.management.progress import Progress
 from target.management.execution.context import Context
+from target.model.management.progress import Progress
 from target.pair_control.progress import is_copying, is_restoring, is_verifying, measure_progress
 from target.replication.control.control import PairControl
 

@@ -11,20 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from storage_model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess, VolumeShape
 from storage_model.errors import UserError
-from storage_model.management.backup import (
-    BACKUP_PROMOTE,
-    BACKUP_RESTORE,
-    LATEST,
-    BackupRestoreRequest,
-    BackupRestoreResult,
-    PromoteRequest,
-)
-from storage_model.management.catalog import VolumeSettings
-from storage_model.management.plan import Plan
-from storage_model.management.progress import Progress
-from storage_model.management.snapshot import RestoreRequest
 from storage_model.options.sizes import format_exact_size
 from storage_model.snapshot import RestoreSize, SnapshotKind, SnapshotState
 from target.array.served_volume import ServedVolume
@@ -50,6 +37,19 @@ from target.management.commands.volume.facts import inspect_sites, open_volume
 from target.management.execution.context import Context, handles
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume
+from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess, VolumeShape
+from target.model.management.backup import (
+    BACKUP_PROMOTE,
+    BACKUP_RESTORE,
+    LATEST,
+    BackupRestoreRequest,
+    BackupRestoreResult,
+    PromoteRequest,
+)
+from target.model.management.catalog import VolumeSettings
+from target.model.management.plan import Plan
+from target.model.management.progress import Progress
+from target.model.management.snapshot import RestoreRequest
 from target.volumes.store_access import access_store
 
 DOWNLOADED_PREFIX = "backup-"

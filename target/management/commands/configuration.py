@@ -6,8 +6,22 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.management.command import Request
-from storage_model.management.configuration import (
+from storage_model.options.address import Address, split_address
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from target.configuration.config import ArrayConfig, config_document
+from target.configuration.credentials import changed_secrets, load_secrets
+from target.configuration.portals import all_portal_groups
+from target.configuration.reload import describe_changes, volume_changes
+from target.configuration.schema import parse_address
+from target.configuration.site_record import DefaultStore, Setup
+from target.configuration.volume_files import keep_equivalent_paths
+from target.management.commands.listener_probe import probe_listener
+from target.management.execution.context import Context, handles
+from target.management.setup.default_store import check_default_store, parse_default_store
+from target.management.setup.site_directory import SiteDirectory
+from target.model.api import JsonObject
+from target.model.management.command import Request
+from target.model.management.configuration import (
     CONFIG_SHOW,
     PORTAL_SET,
     RELOAD,
@@ -21,21 +35,7 @@ from storage_model.management.configuration import (
     WebSetRequest,
     WebSetResult,
 )
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.options.address import Address, split_address
-from storage_model.protocol.management import JsonObject
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
-from target.configuration.config import ArrayConfig, config_document
-from target.configuration.credentials import changed_secrets, load_secrets
-from target.configuration.portals import all_portal_groups
-from target.configuration.reload import describe_changes, volume_changes
-from target.configuration.schema import parse_address
-from target.configuration.site_record import DefaultStore, Setup
-from target.configuration.volume_files import keep_equivalent_paths
-from target.management.commands.listener_probe import probe_listener
-from target.management.execution.context import Context, handles
-from target.management.setup.default_store import check_default_store, parse_default_store
-from target.management.setup.site_directory import SiteDirectory
+from target.model.management.plan import Loss, LossKind, Plan
 from target.volumes.store_access import access_store
 
 

@@ -6,18 +6,6 @@ Each runs two steps at the snapshot's site. The first returns the plan, and the 
 from collections.abc import Sequence
 
 from storage_model.errors import UnknownName, UserError, did_you_mean
-from storage_model.management.backup import LATEST
-from storage_model.management.exports import (
-    SNAPSHOT_EXPORT,
-    SNAPSHOT_UNEXPORT,
-    ExportedLun,
-    ExportRequest,
-    ExportResult,
-    UnexportResult,
-)
-from storage_model.management.hosts import expand_short_name
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.snapshot import SnapshotRequest
 from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -32,6 +20,18 @@ from target.configuration.derivation import NOBODY
 from target.iscsi.access import ALLOW_ALL, AccessRule
 from target.management.commands.snapshots import execute_at_site, list_space_needs
 from target.management.execution.context import Context, handles, step
+from target.model.management.backup import LATEST
+from target.model.management.exports import (
+    SNAPSHOT_EXPORT,
+    SNAPSHOT_UNEXPORT,
+    ExportedLun,
+    ExportRequest,
+    ExportResult,
+    UnexportResult,
+)
+from target.model.management.hosts import expand_short_name
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.snapshot import SnapshotRequest
 from target.scsi.unit.lun_mask import NO_RULES
 from target.volumes.volume_identity import generate_volume_id
 

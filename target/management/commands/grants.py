@@ -11,8 +11,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import ErrorCode, UserError
-from storage_model.management.command import Request
-from storage_model.management.grants import (
+from storage_model.options.secret import SecretSource
+from storage_model.process.locations import SECRETS_DIRECTORY
+from target.configuration.derivation import NOBODY, WEB_PASSWORD
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.setup.greeting import format_fingerprint
+from target.management.setup.site_directory import SiteDirectory
+from target.model.management.command import Request
+from target.model.management.grants import (
     GRANT_LIST,
     GRANT_REVOKE,
     GRANT_ROTATE,
@@ -23,13 +29,7 @@ from storage_model.management.grants import (
     GrantRevokeResult,
     GrantRotateResult,
 )
-from storage_model.management.plan import Plan
-from storage_model.options.secret import SecretSource
-from storage_model.process.locations import SECRETS_DIRECTORY
-from target.configuration.derivation import NOBODY, WEB_PASSWORD
-from target.management.execution.context import Context, PeerUnavailable, handles, step
-from target.management.setup.greeting import format_fingerprint
-from target.management.setup.site_directory import SiteDirectory
+from target.model.management.plan import Plan
 from target.network.certificates import is_self_signed, list_expiry_dates
 
 

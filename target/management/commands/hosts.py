@@ -13,10 +13,25 @@ from ipaddress import ip_network
 
 from storage_model.errors import ErrorCode, UserError, suggest_name
 from storage_model.formats import Message
-from storage_model.management.catalog import Account, Catalog, Host, VolumeMapping
-from storage_model.management.command import Request
-from storage_model.management.groups import Groups, Member
-from storage_model.management.hosts import (
+from storage_model.nexus import is_full_name, normalise_name
+from storage_model.options.address import peer_address, split_address
+from storage_model.options.secret import make_secret
+from storage_model.options.token import ShimToken
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
+from target.array.portals import list_portals
+from target.configuration.access import check_chap_user, parse_network
+from target.configuration.config import check_iqn
+from target.configuration.derivation import NOBODY
+from target.events.history import select_events
+from target.iscsi.access import AccessRule
+from target.iscsi.transport import PortalConnection
+from target.management.commands.catalog_change import CatalogChange, changing_catalog
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.reconcile.site_volume import SiteVolume
+from target.model.management.catalog import Account, Catalog, Host, VolumeMapping
+from target.model.management.command import Request
+from target.model.management.groups import Groups, Member
+from target.model.management.hosts import (
     HOST_ADD,
     HOST_LIST,
     HOST_REMOVE,
@@ -33,23 +48,8 @@ from storage_model.management.hosts import (
     SiteHosts,
     expand_short_name,
 )
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.rules import SiteInventory, check_change
-from storage_model.nexus import is_full_name, normalise_name
-from storage_model.options.address import peer_address, split_address
-from storage_model.options.secret import make_secret
-from storage_model.options.token import ShimToken
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
-from target.array.portals import list_portals
-from target.configuration.access import check_chap_user, parse_network
-from target.configuration.config import check_iqn
-from target.configuration.derivation import NOBODY
-from target.events.history import select_events
-from target.iscsi.access import AccessRule
-from target.iscsi.transport import PortalConnection
-from target.management.commands.catalog_change import CatalogChange, changing_catalog
-from target.management.execution.context import Context, PeerUnavailable, handles, step
-from target.management.reconcile.site_volume import SiteVolume
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.rules import SiteInventory, check_change
 
 log = logging.getLogger("pairvol.management")
 

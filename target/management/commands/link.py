@@ -17,20 +17,6 @@ from functools import partial
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
-from storage_model.management.command import Request
-from storage_model.management.link import (
-    LINK_MOVE,
-    LINK_RECONNECT,
-    LINK_REKEY,
-    LINK_TRUST,
-    LinkMoveRequest,
-    LinkMoveResult,
-    LinkReconnectResult,
-    LinkRekeyResult,
-    LinkTrustRequest,
-    LinkTrustResult,
-)
-from storage_model.management.plan import Plan
 from storage_model.options.address import Address, is_wildcard_address, split_address
 from storage_model.pair.states import FenceLevel, PairState
 from target.array.peer import Peer
@@ -46,6 +32,20 @@ from target.management.execution.context import (
     step,
 )
 from target.management.setup.greeting import fetch_greeting, format_fingerprint
+from target.model.management.command import Request
+from target.model.management.link import (
+    LINK_MOVE,
+    LINK_RECONNECT,
+    LINK_REKEY,
+    LINK_TRUST,
+    LinkMoveRequest,
+    LinkMoveResult,
+    LinkReconnectResult,
+    LinkRekeyResult,
+    LinkTrustRequest,
+    LinkTrustResult,
+)
+from target.model.management.plan import Plan
 from target.replication.control.first_contact import Hold
 from target.replication.link.tls import LinkTls, generate_certificate
 

@@ -6,16 +6,16 @@ from contextlib import suppress
 from itertools import count
 
 from storage_model.errors import UnknownName, UserError, suggest_name
-from storage_model.health.report import Level
-from storage_model.management.command import Request
-from storage_model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
-from storage_model.management.groups import Groups
 from storage_model.nexus import is_full_name
-from storage_model.protocol.management import MAX_REPLY_BYTES, JsonObject
 from target.array.array import Array
 from target.events.history import MAX_EVENTS, select_events
 from target.management.execution.context import Context, handles, step
 from target.management.services.web.status import report_array
+from target.model.api import MAX_REPLY_BYTES, JsonObject
+from target.model.health.report import Level
+from target.model.management.command import Request
+from target.model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
+from target.model.management.groups import Groups
 
 COPY_INTERVAL_SECONDS = 2.0
 """How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""

@@ -4,8 +4,10 @@ import asyncio
 from contextlib import suppress
 
 from storage_model.errors import UserError
-from storage_model.health.report import Health
-from storage_model.management.pair import (
+from target.management.commands.array_pairs import ArrayPairs, gather_usage
+from target.management.execution.context import Context, handles
+from target.model.health.report import Health
+from target.model.management.pair import (
     PAIR_RESYNC,
     PAIR_SPLIT,
     PAIR_SWAP,
@@ -30,9 +32,7 @@ from storage_model.management.pair import (
     VerifyResult,
     WaitRequest,
 )
-from storage_model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
-from target.management.commands.array_pairs import ArrayPairs, gather_usage
-from target.management.execution.context import Context, handles
+from target.model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.pair_control import commands, status
 from target.pair_control.commands import Operator
 from target.pair_control.selection import Selection, find_selected

@@ -7,11 +7,6 @@ from dataclasses import asdict, replace
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
-from storage_model.health.report import list_names
-from storage_model.management.command import Request
-from storage_model.management.groups import Groups
-from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from storage_model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
@@ -30,6 +25,11 @@ from target.management.commands.snapshots import (
     report_while,
 )
 from target.management.execution.context import Context, PeerUnavailable, Wait, handles, intent, is_link_trusted, step
+from target.model.health.report import list_names
+from target.model.management.command import Request
+from target.model.management.groups import Groups
+from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from target.model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult
 from target.pair_control.progress import measure_progress
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status

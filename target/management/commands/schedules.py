@@ -8,10 +8,24 @@ from typing import TypeVar
 
 from msgspec.structs import asdict
 
-from storage_model.backup.periods import format_interval, parse_interval, parse_retention
-from storage_model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from storage_model.errors import ErrorCode, UserError
-from storage_model.management.backup import (
+from storage_model.options.sizes import parse_copy_rate
+from storage_model.options.token import VaultToken
+from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
+from target.array.served_volume import ServedVolume
+from target.array.snapshots.operations import find_volumes
+from target.backup.vault import select_expired
+from target.configuration.volumes import check_name
+from target.management.backup.scheduler import BackupJob, VaultPosition, describe_source, find_served, list_members
+from target.management.backup.transport import VaultClient
+from target.management.backup.vault_service import VaultService
+from target.management.commands.catalog_change import CatalogChange, changing_catalog
+from target.management.commands.snapshots import list_snapshots, report_while
+from target.management.commands.volume.facts import open_volume
+from target.management.execution.context import Context, handles, step
+from target.model.backup.periods import format_interval, parse_interval, parse_retention
+from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from target.model.management.backup import (
     BACKUP_ADD,
     BACKUP_LIST,
     BACKUP_REMOVE,
@@ -32,7 +46,7 @@ from storage_model.management.backup import (
     VaultRequest,
     VaultResult,
 )
-from storage_model.management.catalog import (
+from target.model.management.catalog import (
     BACKUP,
     SCHEDULE,
     BackupSchedule,
@@ -41,25 +55,11 @@ from storage_model.management.catalog import (
     SnapshotSchedule,
     name_entry,
 )
-from storage_model.management.command import Request
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.progress import Progress
-from storage_model.management.rules import check_change, list_held
-from storage_model.management.snapshot import SnapshotListRequest
-from storage_model.options.sizes import parse_copy_rate
-from storage_model.options.token import VaultToken
-from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
-from target.array.served_volume import ServedVolume
-from target.array.snapshots.operations import find_volumes
-from target.backup.vault import select_expired
-from target.configuration.volumes import check_name
-from target.management.backup.scheduler import BackupJob, VaultPosition, describe_source, find_served, list_members
-from target.management.backup.transport import VaultClient
-from target.management.backup.vault_service import VaultService
-from target.management.commands.catalog_change import CatalogChange, changing_catalog
-from target.management.commands.snapshots import list_snapshots, report_while
-from target.management.commands.volume.facts import open_volume
-from target.management.execution.context import Context, handles, step
+from target.model.management.command import Request
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.progress import Progress
+from target.model.management.rules import check_change, list_held
+from target.model.management.snapshot import SnapshotListRequest
 
 _ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
 

@@ -7,19 +7,6 @@ from dataclasses import replace
 from pathlib import PurePath
 
 from storage_model.errors import UserError
-from storage_model.health.report import list_names
-from storage_model.management.command import Request
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.site import (
-    SITE_LIST,
-    SITE_REMOVE,
-    SITE_REPLACE,
-    ListedSite,
-    SiteListResult,
-    SiteRemoveResult,
-    SiteReplaceResult,
-    SiteRequest,
-)
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
@@ -30,6 +17,19 @@ from target.configuration.config import ArrayConfig
 from target.management.commands.link import is_this_site, require_setup, wait_until
 from target.management.execution.context import Context, handles, require_second_site, step
 from target.management.setup.site_directory import Joins, Outage, SiteDirectory
+from target.model.health.report import list_names
+from target.model.management.command import Request
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.site import (
+    SITE_LIST,
+    SITE_REMOVE,
+    SITE_REPLACE,
+    ListedSite,
+    SiteListResult,
+    SiteRemoveResult,
+    SiteReplaceResult,
+    SiteRequest,
+)
 from target.replication.control.first_contact import Hold
 
 

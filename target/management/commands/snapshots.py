@@ -8,20 +8,6 @@ from itertools import groupby
 from typing import TypeVar
 
 from storage_model.errors import ErrorCode, UserError
-from storage_model.management.command import ResultT
-from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from storage_model.management.progress import Progress
-from storage_model.management.snapshot import (
-    ABSENT,
-    SNAPSHOT_CREATE,
-    SNAPSHOT_DELETE,
-    SNAPSHOT_LIST,
-    SnapshotInfo,
-    SnapshotList,
-    SnapshotListRequest,
-    SnapshotRequest,
-    SnapshotResult,
-)
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotExported, SnapshotRecord, SnapshotState
 from target.array.array import Array
@@ -35,6 +21,20 @@ from target.array.snapshots.operations import (
 from target.array.snapshots.pairs import is_left_behind
 from target.configuration.volumes import check_name, check_snapshot_name
 from target.management.execution.context import PROGRESS_SECONDS, Context, PeerUnavailable, Site, Step, handles, step
+from target.model.management.command import ResultT
+from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from target.model.management.progress import Progress
+from target.model.management.snapshot import (
+    ABSENT,
+    SNAPSHOT_CREATE,
+    SNAPSHOT_DELETE,
+    SNAPSHOT_LIST,
+    SnapshotInfo,
+    SnapshotList,
+    SnapshotListRequest,
+    SnapshotRequest,
+    SnapshotResult,
+)
 
 MAX_LISTED_SNAPSHOTS = 4096
 """The limit for one site's list, so that both fit into a reply. All snapshots of a volume always fit."""

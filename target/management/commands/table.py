@@ -2,7 +2,6 @@
 
 from typing import Any, TypeVar
 
-from storage_model.protocol.management import command_path
 from target.management.commands import (
     api_access,
     array_pairs,
@@ -25,6 +24,7 @@ from target.management.commands.volume import accept, add, facts, grow, image_im
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Intent, Operation, Step
+from target.model.api import command_path
 
 _OperationT = TypeVar("_OperationT", bound=Operation | Intent[Any])
 _MODULES = (

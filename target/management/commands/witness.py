@@ -9,9 +9,6 @@ import secrets
 from dataclasses import replace
 
 from storage_model.errors import UserError
-from storage_model.management.command import Request
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter
 from target.configuration.credentials import load_witness
@@ -21,6 +18,9 @@ from target.management.commands.catalog_change import changing_catalog
 from target.management.commands.link import require_link, wait_until
 from target.management.execution.context import Context, PeerUnavailable, handles, step
 from target.management.reconcile.shared_catalog import WITNESS
+from target.model.management.command import Request
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 from target.replication.witness.registers import StoreUnreachable
 
 PROTECTION_WAIT_SECONDS = 30.0

@@ -11,10 +11,6 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message, from_json_value, to_json_value
-from storage_model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, Request, RequestT, ResultT
-from storage_model.management.plan import Plan, SpaceNeed
-from storage_model.management.progress import Progress
-from storage_model.protocol.management import JsonObject
 from target.array.array import Array
 from target.array.reload import RecordChange, Reloader
 from target.configuration.site_record import SiteRecord
@@ -22,6 +18,10 @@ from target.management.execution.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
 from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
 from target.management.reconcile.shared_catalog import SharedCatalog
+from target.model.api import JsonObject
+from target.model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, Request, RequestT, ResultT
+from target.model.management.plan import Plan, SpaceNeed
+from target.model.management.progress import Progress
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 

@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, asynccontextmanager, contextmanag
 from dataclasses import dataclass, field
 
 from storage_model.errors import ErrorCode, UserError
-from storage_model.management.job import JobInfo
-from storage_model.management.progress import Progress
+from target.model.management.job import JobInfo
+from target.model.management.progress import Progress
 
 LOCK_TIMEOUT_SECONDS = 60.0
 

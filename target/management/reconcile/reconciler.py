@@ -27,15 +27,11 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import PairvolError, UserError
-from storage_model.health.facts import CatalogProblem, name_volume
-from storage_model.management.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
-from storage_model.management.catalog_version import CatalogVersion, Change
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb, Refusal
-from storage_model.protocol.management import Failure
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_sense import SenseKey
 from storage_model.volume import VolumeError
@@ -46,6 +42,10 @@ from target.configuration.volumes import Pending
 from target.management.reconcile.revocations import watch_witness
 from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResult, SharedCatalog
 from target.management.reconcile.site_volume import SiteVolume
+from target.model.api import Failure
+from target.model.health.facts import CatalogProblem, name_volume
+from target.model.management.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
+from target.model.management.catalog_version import CatalogVersion, Change
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
 from target.volumes.volume_identity import generate_volume_id

@@ -10,10 +10,10 @@ import logging
 from contextlib import suppress
 
 from storage_model.errors import UserError
-from storage_model.management.catalog_version import Outline
 from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS
 from target.array.array import Array
 from target.management.reconcile.shared_catalog import SharedCatalog
+from target.model.management.catalog_version import Outline
 from target.replication.witness.registers import StoreUnreachable
 
 log = logging.getLogger("pairvol.catalog")

@@ -14,8 +14,6 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UnknownName, UserError, suggest_name
-from storage_model.management.catalog import Mode, VolumeSettings
-from storage_model.management.catalog_version import Change
 from storage_model.options.sizes import format_exact_size
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.reservations.persistent import PersistentReservation
@@ -41,6 +39,8 @@ from target.management.reconcile.stores import (
     open_pool,
     store_exists,
 )
+from target.model.management.catalog import Mode, VolumeSettings
+from target.model.management.catalog_version import Change
 from target.replication.control.control import PairControl
 from target.volumes.companion_files import is_taken
 from target.volumes.file_opening import probe_file

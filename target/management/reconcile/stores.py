@@ -13,10 +13,10 @@ from itertools import count
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import VolumeSettings
 from target.ceph.connection import ImageName
 from target.ceph.rbd_pool import RbdPool
 from target.configuration.site_record import DefaultStore, Store
+from target.model.management.catalog import VolumeSettings
 from target.replication.resync.data_scan import has_data
 from target.volumes.atomic_write_log import log_path
 from target.volumes.block_device import is_block_device

@@ -8,10 +8,6 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from storage_model.errors import ErrorCode, NotConfirmed, PairvolError, UnknownName, UserError
-from storage_model.management.events import make_printable
-from storage_model.management.progress import Progress
-from storage_model.management.snapshot import SnapshotInfo, SnapshotListRequest
-from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.reload import Reloader
@@ -22,6 +18,10 @@ from target.management.execution.jobs import Job, Jobs
 from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, StoredIntent
 from target.management.reconcile.shared_catalog import CATALOG, SharedCatalog
+from target.model.api import JsonObject
+from target.model.management.events import make_printable
+from target.model.management.progress import Progress
+from target.model.management.snapshot import SnapshotInfo, SnapshotListRequest
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.background_tasks import RunningTasks
 

@@ -15,7 +15,6 @@ from pathlib import Path
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import JoinToken, renewal_hint
-from storage_model.protocol.management import JsonObject
 from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
 from target.configuration.site_record import PeerRecord, Setup, Store
@@ -32,6 +31,7 @@ from target.management.setup.exchange import (
 )
 from target.management.setup.greeting import build_greeting, watch_peer
 from target.management.setup.site_directory import IssuedToken, Joins, Outage, SiteDirectory, digest, is_certificate_for
+from target.model.api import JsonObject
 from target.network.listener import Client
 from target.runtime.background_tasks import RunningTasks
 

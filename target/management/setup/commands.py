@@ -10,14 +10,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from storage_model.backup.periods import parse_retention
 from storage_model.errors import UserError
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.witness import WitnessSettings
 from storage_model.options.address import ISCSI_PORT, Address, is_loopback
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE, is_witness_dir
-from storage_model.protocol.management import JsonObject
 from target.configuration.array_identity import generate_serial
 from target.configuration.derivation import WEB_PASSWORD
 from target.configuration.site_record import DefaultStore, Setup
@@ -34,6 +30,10 @@ from target.management.setup.site_directory import (
     name_target,
 )
 from target.management.setup.vault_settings import load_settings, set_up_vault
+from target.model.api import JsonObject
+from target.model.backup.periods import parse_retention
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.witness import WitnessSettings
 from target.replication.link.tls import generate_certificate
 
 ARRAY_JOIN_TIMEOUT_SECONDS = 60.0

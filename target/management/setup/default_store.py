@@ -5,10 +5,10 @@ import re
 import tempfile
 
 from storage_model.errors import UserError
-from storage_model.management.configuration import POOL_PREFIX
 from storage_model.process.locations import fix_for_path
 from target.configuration.site_record import DefaultStore, Store
 from target.management.reconcile.stores import open_pool
+from target.model.management.configuration import POOL_PREFIX
 
 _POOL = re.compile(r"[^/@\0]+(/[^/@\0]+)?")
 

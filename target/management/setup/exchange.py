@@ -16,16 +16,16 @@ from pathlib import Path
 
 from storage_model.errors import PairvolError, UserError, fix_for_file
 from storage_model.formats import Message, decode_json, encode_json
-from storage_model.management.catalog_version import CatalogVersion
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.process.log_rate_limit import LogRateLimit
-from storage_model.protocol.management import JsonObject
 from target.configuration.derivation import check_catalog
 from target.configuration.site_record import PeerRecord, Setup, SiteRecord, Store, VolumeRecord
 from target.configuration.volumes import check_name
 from target.management.reconcile.stores import choose_unused_store, make_relative
 from target.management.setup.site_directory import Joins, SiteDirectory, digest
+from target.model.api import JsonObject
+from target.model.management.catalog_version import CatalogVersion
 from target.network.dialer import WrongServer, describe_network_error, dial
 from target.network.key_pair import KeyPair
 from target.network.listener import Client, Listener

@@ -5,7 +5,6 @@ from typing import Protocol
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
-from storage_model.protocol.array_report import ArrayReport
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_pages import Designator
@@ -13,6 +12,7 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.volume import Buffer
 from target.faults.injector import FaultInjector
+from target.model.array_report import ArrayReport
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.logical_unit import LogicalUnit

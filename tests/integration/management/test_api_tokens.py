@@ -14,11 +14,11 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites, run_module
 from storage_model.errors import ErrorCode, UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import VaultToken, WitnessToken
-from storage_model.protocol.management import OPENAPI_PATH, JsonObject
 from target.api.client import ApiClient
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
+from target.model.api import OPENAPI_PATH, JsonObject
 from target.network.dialer import dial
 from target.network.http import HttpClientStream
 from tests.support.api import connect_api, enable_api

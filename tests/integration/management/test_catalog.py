@@ -15,13 +15,13 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
-from storage_model.management.catalog import Removal
-from storage_model.management.catalog_version import CatalogVersion
 from storage_model.pair.states import PairRole
-from storage_model.protocol.management import JsonObject
 from target.configuration.volumes import Pending
 from target.harness.processes import ChildProcess
 from target.harness.waiting import wait_until
+from target.model.api import JsonObject
+from target.model.management.catalog import Removal
+from target.model.management.catalog_version import CatalogVersion
 from tests.support.pair_of_arrays import write_cdb
 from tests.support.site_records import store_pending
 

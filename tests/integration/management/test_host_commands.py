@@ -16,11 +16,11 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SiteArray, TwoSites
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
-from storage_model.protocol.array_report import ArrayReport
-from storage_model.protocol.management import JsonObject
 from target.cli.commands.host import MULTIPATH_CONF
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
+from target.model.api import JsonObject
+from target.model.array_report import ArrayReport
 from tests.support.client_tools import run_tool
 from tests.support.management import connect_admin, local_cli, manage
 
@@ -44,7 +44,7 @@ async def has_no_sessions(sites: Sites) -> bool:
 async def report(state: Path) -> ArrayReport:
     session = await connect_admin(state)
     try:
-        return await report_array(session, 0, 30)
+        return await report_array(session, 0, 30, ArrayReport)
     finally:
         await session.logout()
 

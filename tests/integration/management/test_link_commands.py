@@ -19,10 +19,10 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
-from storage_model.protocol.management import JsonObject
 from target.configuration.site_record import Setup
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
+from target.model.api import JsonObject
 from target.state.site_files import SiteFiles
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage

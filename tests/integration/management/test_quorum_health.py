@@ -10,11 +10,11 @@ import pytest
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS
-from storage_model.health.report import Health
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.cli.health_view import format_health
 from target.harness.waiting import WaitTimeout, wait_until
+from target.model.health.report import Health
 from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import RELEASE_6, RESERVE_6

@@ -14,10 +14,6 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.formats import to_json_value
-from storage_model.health.report import Level
-from storage_model.management.catalog import Mode
-from storage_model.management.plan import LossKind
-from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
@@ -33,6 +29,10 @@ from target.harness.waiting import wait_until
 from target.management.commands.restore import _find_peer_effects
 from target.management.commands.snapshots import list_abort_losses
 from target.management.commands.volume.move import check_source
+from target.model.health.report import Level
+from target.model.management.catalog import Mode
+from target.model.management.plan import LossKind
+from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory

@@ -17,9 +17,9 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
-from storage_model.protocol.management import JsonObject
 from target.configuration.volumes import Pending
 from target.harness.waiting import wait_until
+from target.model.api import JsonObject
 from target.state.site_files import SiteFiles
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected

@@ -16,9 +16,9 @@ from initiator_shim.initiator.session_errors import SessionError
 from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
-from storage_model.protocol.management import JsonObject
 from storage_model.protocol.pair_status import StatusFlag
 from target.harness.waiting import wait_until
+from target.model.api import JsonObject
 from target.state.site_files import SiteFiles
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_cli, manage

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import VolumeSettings
-from storage_model.protocol.management import JsonObject
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import MAX_NAME_LENGTH
 from target.harness.waiting import wait_until
+from target.model.api import JsonObject
+from target.model.management.catalog import VolumeSettings
 from target.state.site_files import SiteFiles
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.pair_client import send_pair_control
-from storage_model.health.report import Kind
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.array import health
@@ -15,6 +14,7 @@ from target.configuration.config import ArrayConfig, parse_config
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.iscsi.access import AccessRule
+from target.model.health.report import Kind
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask
 from tests.support.array_reload import started_array

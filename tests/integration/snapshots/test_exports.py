@@ -13,14 +13,14 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
-from storage_model.health.report import Kind
 from storage_model.nexus import ITNexus
-from storage_model.protocol.management import JsonObject
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
 from target.harness.arrays import ArrayProgram
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
+from target.model.api import JsonObject
+from target.model.health.report import Kind
 from target.snapshots import file_store
 from target.testing import Device
 from tests.support.array_reload import reload_array

@@ -10,13 +10,13 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
-from storage_model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.backup.copier import Copier
 from target.backup.images import SnapshotImage
 from target.backup.transfer import Upload, download, temporary_snapshot
+from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import BLOCK_BYTES, GROUP, Disk, Server, State, summarize
 from tests.simulation.vault.vault_server import VaultServer

@@ -5,15 +5,15 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import groupby
 
-from storage_model.backup.periods import find_period
-from storage_model.backup.protocol import BeginRequest, Begun, RecoveryPoint, RegionsRequest, VolumeShape, WriteRequest
 from storage_model.errors import UserError
-from storage_model.management.command import CommandSpec, RequestT, ResultT
 from storage_model.snapshot import SnapshotState
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.backup.copier import Copier, format_checksum, select_all
 from target.backup.images import SnapshotImage
 from target.backup.vault import StoredPoint, Vault, describe_point
+from target.model.backup.periods import find_period
+from target.model.backup.protocol import BeginRequest, Begun, RecoveryPoint, RegionsRequest, VolumeShape, WriteRequest
+from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.snapshots.interfaces import SnapshotLost
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import GROUP, Disk, Server, State

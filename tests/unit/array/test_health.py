@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.health.facts import DiskState
 from target.array.health import History, measure_file_systems
+from target.model.health.facts import DiskState
 
 
 def test_state_keeps_its_first_time_until_it_changes_or_is_no_longer_observed() -> None:

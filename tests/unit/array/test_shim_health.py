@@ -1,9 +1,9 @@
 """The health of a volume whose WWID has changed under the control session of a shim."""
 
-from storage_model.health.report import Kind
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
 from target.cli.commands.serve import load_configuration
+from target.model.health.report import Kind
 from tests.support.array_reload import started_array
 
 

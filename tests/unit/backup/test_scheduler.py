@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from storage_model.management.catalog import BackupSchedule, SnapshotSchedule
 from target.management.backup import scheduler
 from target.management.backup.scheduler import MAX_RETRY_SECONDS, Scheduler
+from target.model.management.catalog import BackupSchedule, SnapshotSchedule
 from tests.support.snapshot_storage import Bench
 from tests.support.vault_bench import VaultBench
 

@@ -4,10 +4,10 @@ from functools import partial
 
 import pytest
 
-from storage_model.backup.protocol import HASH, LIST, READ, ListRequest, RegionsRequest
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import MediumFailure
+from target.model.backup.protocol import HASH, LIST, READ, ListRequest, RegionsRequest
 from target.snapshots.side_file import SideFileDamaged
 from tests.support.snapshot_storage import SIZE_BYTES, block, flip_bit
 from tests.support.vault_bench import VaultBench

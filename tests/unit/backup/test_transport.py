@@ -10,15 +10,6 @@ from unittest.mock import Mock, patch
 import pytest
 from msgspec import msgpack
 
-from storage_model.backup.protocol import (
-    BATCH_REGIONS,
-    COMMIT,
-    LIST,
-    READ,
-    CommitRequest,
-    ListRequest,
-    RegionsRequest,
-)
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken, certificate_fingerprint
@@ -28,6 +19,15 @@ from target.faults.proxy import LinkProxy
 from target.harness.processes import free_port
 from target.management.backup import transport
 from target.management.backup.transport import PROTOCOL_VERSION, VaultClient, VaultServer
+from target.model.backup.protocol import (
+    BATCH_REGIONS,
+    COMMIT,
+    LIST,
+    READ,
+    CommitRequest,
+    ListRequest,
+    RegionsRequest,
+)
 from target.network import listener as shared_listener
 from target.network.certificates import generate_service_certificate
 from target.network.tls import create_context

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.protocol.array_report import ArrayReport, SessionReport, UnitReport
 from target.cli.array_view import format_array_report
+from target.model.array_report import ArrayReport, SessionReport, UnitReport
 
 DISK = UnitReport(0, "disk", 64 << 20, 512, "/srv/disk.img", "data0", "RESERVE by iqn.example:a", 10, 40960, 2, 1024)
 REPORT = ArrayReport(

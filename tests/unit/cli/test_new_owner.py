@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.health.facts import QuorumHost
-from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.protocol.pair_status import StatusFlag
+from target.model.health.facts import QuorumHost
+from target.model.management.pair import PairUsage, ReplicaUsage
 from target.pair_control.new_owner import resolve_owner
 from tests.support.health import P_VOL
 

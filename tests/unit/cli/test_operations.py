@@ -8,7 +8,6 @@ import pytest
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.pair_client import PairCommandFailed
 from storage_model.errors import UserError
-from storage_model.management.pair import PairUsage, ReplicaUsage
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import (
     PAIR_CONTROL_IN,
@@ -24,6 +23,7 @@ from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.cli.scsi_pairs import ScsiPairs
+from target.model.management.pair import PairUsage, ReplicaUsage
 from target.pair_control.access import Reporter
 from target.pair_control.commands import build_resync
 from target.pair_control.display import PairUnit, select_by_name

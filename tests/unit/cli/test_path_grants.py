@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import ErrorCode, UserError
-from storage_model.management.catalog import VolumeSettings
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
 from target.cli.paths.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.cli.paths.grants import (
@@ -25,6 +24,7 @@ from target.cli.paths.grants import (
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import Account, Use
 from target.configuration.site_record import SiteRecord, Store, VolumeRecord
+from target.model.management.catalog import VolumeSettings
 from target.volumes.companion_files import is_placeholder
 
 ACCOUNT = Account("array", 54321, 54321)

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.management.progress import Progress
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from target.cli.live_output import fit_to_terminal, redraw
 from target.cli.progress_view import ProgressView, RateEstimator, format_progress
+from target.model.management.progress import Progress
 from target.pair_control.progress import measure_progress
 from tests.support.health import P_VOL
 

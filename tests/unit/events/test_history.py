@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.management.events import MAX_TEXT_LENGTH, Event
 from target.events import history
 from target.events.history import (
     MAX_EVENTS,
@@ -23,6 +22,7 @@ from target.events.history import (
     select_events,
 )
 from target.harness.waiting import wait_until
+from target.model.management.events import MAX_TEXT_LENGTH, Event
 
 log = logging.getLogger("pairvol.pair")
 _numbers = count()

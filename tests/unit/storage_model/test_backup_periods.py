@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage_model.backup.periods import (
+from storage_model.errors import UserError
+from target.model.backup.periods import (
     Retention,
     find_period,
     format_interval,
@@ -15,7 +16,6 @@ from storage_model.backup.periods import (
     parse_retention,
     select_retained,
 )
-from storage_model.errors import UserError
 
 RETENTIONS = st.dictionaries(st.sampled_from([1, 7, 30]), st.integers(1, 4), min_size=1)
 TIMES = st.lists(st.floats(0, 200), min_size=1, max_size=40)

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
-from storage_model.management.plan import Loss, LossKind, Plan
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.cli.client import ScsiCommand, add_json, print_plan
@@ -25,6 +24,7 @@ from target.cli.selection import (
     parse_selection,
     selected_name,
 )
+from target.model.management.plan import Loss, LossKind, Plan
 from target.pair_control.access import PairAccess, Reporter, refresh_status
 from target.pair_control.cci import format_cli_table
 from target.pair_control.display import (

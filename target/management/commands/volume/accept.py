@@ -9,8 +9,6 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UnknownName, UserError, suggest_name
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.stores import VOLUME_ACCEPT, AcceptRequest, AcceptResult
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.request import needs_new_wwid_without
 from storage_model.snapshot import SnapshotRecord
@@ -23,6 +21,8 @@ from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.snapshots import describe_wwid_loss
 from target.management.execution.context import Context, handles
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.stores import VOLUME_ACCEPT, AcceptRequest, AcceptResult
 from target.replication.control.store_change import has_own_writes
 from target.replication.replica.replica import Replica
 from target.snapshots.file_store import SnapshotsUnavailable

@@ -11,12 +11,6 @@ from msgspec.structs import asdict
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
-from storage_model.health.facts import name_volume
-from storage_model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
-from storage_model.management.command import Request
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.progress import Progress
-from storage_model.management.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
@@ -54,6 +48,12 @@ from target.management.execution.context import Context, Wait, require_trusted_l
 from target.management.execution.space import list_store_needs, measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.stores import probe_file_data
+from target.model.health.facts import name_volume
+from target.model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
+from target.model.management.command import Request
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.progress import Progress
+from target.model.management.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
 from target.pair_control.progress import measure_progress
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica

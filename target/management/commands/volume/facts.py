@@ -7,11 +7,6 @@ from msgspec.structs import asdict
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
-from storage_model.management.catalog import Mode, Reads, VolumeSettings
-from storage_model.management.command import Request
-from storage_model.management.plan import Loss, LossKind
-from storage_model.management.rules import SiteInventory
-from storage_model.management.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
 from storage_model.options.sizes import format_exact_size
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
@@ -21,6 +16,11 @@ from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
 from target.management.reconcile.site_volume import SiteVolume
+from target.model.management.catalog import Mode, Reads, VolumeSettings
+from target.model.management.command import Request
+from target.model.management.plan import Loss, LossKind
+from target.model.management.rules import SiteInventory
+from target.model.management.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
 from target.replication.resync.data_scan import has_data
 
 

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Creation, Mode, VolumeEntry, VolumeSettings
-from storage_model.management.groups import Groups, Member
-from storage_model.management.plan import Loss, LossKind
-from storage_model.management.rules import check_change
 from target.management.commands.volume.facts import InspectedSite
 from target.management.execution.context import Context
+from target.model.management.catalog import Creation, Mode, VolumeEntry, VolumeSettings
+from target.model.management.groups import Groups, Member
+from target.model.management.plan import Loss, LossKind
+from target.model.management.rules import check_change
 
 
 def check_rules(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:

@@ -8,16 +8,16 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.management.catalog import Mode, VolumeSettings
-from storage_model.management.command import DRY_RUN
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.progress import Progress
-from storage_model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
 from storage_model.options.sizes import format_bytes, format_exact_size
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume import add
 from target.management.commands.volume.facts import inspect_sites, open_volume
 from target.management.execution.context import Context, handles
+from target.model.management.catalog import Mode, VolumeSettings
+from target.model.management.command import DRY_RUN
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.progress import Progress
+from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
 from target.volumes.companion_files import delete_volume_file, is_placeholder, is_taken
 from target.volumes.disk_image import DiskImage
 from target.volumes.file_system import sync_parent_directory

@@ -16,10 +16,6 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import ErrorCode, UnknownName, UserError, suggest_name
-from storage_model.health.group_advice import find_resync_tear
-from storage_model.management.command import Request
-from storage_model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from storage_model.management.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
@@ -42,6 +38,10 @@ from target.management.execution.context import Context, Site, Wait, handles, in
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume, find_store
 from target.management.reconcile.stores import check_can_hold, make_absolute, open_pool, probe_file_data, store_exists
+from target.model.health.group_advice import find_resync_tear
+from target.model.management.command import Request
+from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
+from target.model.management.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
 from target.pair_control.progress import measure_progress
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (

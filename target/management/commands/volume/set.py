@@ -9,19 +9,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.errors import UnknownName, UserError, suggest_name
-from storage_model.health.facts import name_volume
-from storage_model.management.catalog import (
-    Mode,
-    Reconfiguration,
-    Removal,
-    VolumeSettings,
-)
-from storage_model.management.plan import Loss, LossKind, Plan
-from storage_model.management.volumes import (
-    VOLUME_SET,
-    VolumeResult,
-    VolumeSetRequest,
-)
 from storage_model.pair.states import PairRole, PairState
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
@@ -49,6 +36,19 @@ from target.management.commands.volume.remove import (
 )
 from target.management.execution.context import Context, handles, step
 from target.management.execution.space import measure_allocation
+from target.model.health.facts import name_volume
+from target.model.management.catalog import (
+    Mode,
+    Reconfiguration,
+    Removal,
+    VolumeSettings,
+)
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.volumes import (
+    VOLUME_SET,
+    VolumeResult,
+    VolumeSetRequest,
+)
 
 
 @handles(VOLUME_SET)

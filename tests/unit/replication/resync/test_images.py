@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from storage_model.management.progress import Progress
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRecord, commit_epoch
 from storage_model.pair.replacement import with_empty_peer
@@ -23,6 +22,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
 from target.cli.progress_view import format_progress
 from target.harness.waiting import wait_until
+from target.model.management.progress import Progress
 from target.pair_control import steps
 from target.pair_control.access import Reporter
 from target.pair_control.display import PairUnit

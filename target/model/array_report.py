@@ -1,0 +1,73 @@
+"""REPORT ARRAY parameter data: an array's identity, volumes, sessions and health, as UTF-8 JSON."""
+
+from storage_model.formats import Message
+from target.model.health.report import Health
+
+
+class FaultReport(Message, frozen=True):
+    """One injected fault, in its text form. ``is_active`` is False once its schedule has ended."""
+
+    fault: str
+    hits: int
+    is_active: bool
+
+
+class UnitReport(Message, frozen=True):
+    """One volume in the report.
+
+    ``backing_store`` is the file, device or URL, or "memory". ``pair`` is the pair name, "" if none is configured.
+    ``reserved`` describes the reservation and its holder, "" if there is none. The I/O counters start at the first
+    report.
+    """
+
+    lun: int
+    volume: str
+    size_bytes: int
+    block_length: int
+    backing_store: str
+    pair: str
+    reserved: str
+    reads: int
+    read_bytes: int
+    writes: int
+    written_bytes: int
+    faults: tuple[FaultReport, ...] = ()
+    used_bytes: int | None = None
+    """The space that the backing store had allocated some seconds ago, or None if it cannot tell."""
+    gateway_role: str = ""
+    """This array's role for a shared Ceph volume, such as "active", or "" for any other volume."""
+
+
+class SessionReport(Message, frozen=True):
+    """One iSCSI session of a host. ``since`` is the login time, in Unix seconds."""
+
+    initiator: str
+    isid: str
+    address: str
+    portal_group: int
+    since: float
+
+
+class ArrayReport(Message, frozen=True):
+    """An array's identity, volumes and sessions. ``since`` (start time) and ``now`` are in Unix seconds.
+
+    The fields are the keys of ``pairvol status -v --json``.
+    """
+
+    name: str
+    serial: str
+    version: str
+    since: float
+    now: float
+    units: tuple[UnitReport, ...]
+    sessions: tuple[SessionReport, ...]
+    problems: tuple[str, ...] = ()
+    """The findings of ``health`` that can explain why a pair command fails, one sentence each."""
+    is_link_up: bool | None = None
+    """Whether the replication link is up. None if the array has no peer, or the requester sees only some LUNs."""
+    pairs_missing_at_peer: tuple[str, ...] = ()
+    health: Health = Health()
+    is_read_only: bool = False
+    """True if the access rule of the requester is read-only."""
+    state_dir: str = ""
+    """The directory of the admin socket, or "" if the array has none or the requester is a host."""

@@ -1,0 +1,161 @@
+"""The health function, from which the CLI, the web UI and the metrics take their verdicts."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from storage_model.options.sizes import format_bytes
+from storage_model.pair.states import PairRole
+from storage_model.protocol.pair_json import seconds_left
+from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
+from storage_model.release import Release
+from target.model.health.facts import Service, SiteFacts
+from target.model.health.headline import add_headline, find_start
+from target.model.health.host_findings import check_hosts
+from target.model.health.pair_findings import check_pair, check_protection
+from target.model.health.quorum_findings import check_group_member, check_quorum_disk
+from target.model.health.report import QUORUM_DISK, Finding, Health, Kind, SiteSummary, VolumeHealth, list_names
+from target.model.health.schedule_findings import check_missing_backups, check_schedules, summarize_schedules
+from target.model.health.service_findings import check_disks, check_service
+from target.model.health.site_findings import (
+    check_certificates,
+    check_conflicts,
+    check_link,
+    check_pair_lists,
+    check_site,
+    check_versions,
+    check_witness,
+)
+from target.model.health.snapshot_findings import check_dropped_image, check_snapshots
+from target.model.health.volume_view import VolumeView
+
+_KIND_ORDER = {kind: position for position, kind in enumerate(Kind)}
+
+
+def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus], now: float) -> Health:
+    """Return the health of both sites, as far as the local array can know it.
+
+    ``peer`` is the latest report of the connected peer, if any. ``pairs`` has the status of each local replica, by pair
+    name. ``now`` is in Unix seconds.
+    """
+    sites = [local] if peer is None else [local, peer]
+    views = _build_views(local, peer, pairs)
+    found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
+    found += (*check_conflicts(sites), *check_versions(local), *check_schedules(sites, now))
+    found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
+    found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
+    found += _merge(check_missing_backups(sites))
+    found += _merge(check_hosts(views, local, peer))
+    if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
+        found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
+    findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
+    findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
+    health = Health(
+        findings=tuple(findings),
+        sites=_summarize_sites(local, peer),
+        volumes=tuple(map(_summarize_volume, views)),
+        schedules=tuple(summarize_schedules(sites, now)),
+    )
+    return add_headline(health)
+
+
+def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
+    if (link := local.link) is None:
+        return [VolumeView(local, volume) for volume in local.volumes]
+    remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
+    named = [replace(status, site=local.site, peer_site=link.peer_site) for status in pairs.values()]
+    pairs = dict(zip(pairs, mark_shared_names(named), strict=True))
+    views = [VolumeView(local, each, pairs.get(each.pair), link, remote.get(each.pair)) for each in local.volumes]
+    disks = {view.status.group_name: view for view in views if view.status and view.status.is_won_by_claim}
+    groups: dict[str, list[PairStatus]] = {}
+    for status in pairs.values():
+        groups.setdefault(status.group_name, []).append(status)
+    for position, view in enumerate(views):
+        if view.status is not None:
+            name = view.status.group_name
+            views[position] = replace(view, quorum_disk=disks.get(name), group=groups[name])
+    return views
+
+
+def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
+    return [] if peer is None else [VolumeView(peer, volume) for volume in peer.volumes if not volume.pair]
+
+
+def _check_volume(view: VolumeView) -> Iterator[Finding]:
+    for check in (check_service, check_disks, check_pair, check_protection, check_dropped_image):
+        yield from check(view)
+    yield from check_quorum_disk(view)
+    yield from check_group_member(view)
+
+
+def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Combine the findings that say the same about different volumes."""
+    groups: dict[tuple[object, ...], list[Finding]] = {}
+    for finding in findings:
+        groups.setdefault((finding.kind, finding.level, finding.site, finding.text, finding.detail), []).append(finding)
+    for group in groups.values():
+        volumes = tuple(name for finding in group for name in finding.volumes)
+        fixes = tuple(dict.fromkeys(fix for finding in group for fix in finding.fixes))
+        yield replace(group[0], subject=list_names(volumes), since=find_start(group), volumes=volumes, fixes=fixes)
+
+
+def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
+    names = set(finding.volumes)
+    statuses = [view.status for view in views if view.status is not None and view.volume.name in names]
+    if not all(status.is_progress_known for status in statuses):
+        return finding
+    size, left = sum(each.size_bytes for each in statuses), sum(each.differing_bytes for each in statuses)
+    seconds = max(seconds_left(status) or 0 for status in statuses)
+    remaining = f", about {seconds // 60} min" if seconds >= 120 else f", about {seconds} s" if seconds else ""
+    return replace(finding, text=f"copying: {100 * (size - left) // size}% done, {format_bytes(left)} left{remaining}")
+
+
+def _summarize_sites(local: SiteFacts, peer: SiteFacts | None) -> tuple[SiteSummary, ...]:
+    own = _add_facts(SiteSummary(local.name, local.serial, version=_get_version(local.release)), local)
+    if (link := local.link) is None:
+        return (own,)
+    other = SiteSummary(
+        link.peer_name, link.peer_serial, link.is_up, link.since, version=_get_version(link.peer_release)
+    )
+    return own, other if peer is None else _add_facts(other, peer)
+
+
+def _get_version(release: Release | None) -> str:
+    return "" if release is None else release.version
+
+
+def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:
+    summary = replace(summary, witness=site.witness, file_systems=site.file_systems)
+    return replace(summary, certificates=site.certificates, snapshots=site.snapshots)
+
+
+def _summarize_volume(view: VolumeView) -> VolumeHealth:
+    volume, status = view.volume, view.status
+    if volume.backup:
+        state = "offline" if volume.service is Service.OFFLINE else "stores recovery points"
+        return VolumeHealth(volume.name, volume.lun, volume.size_bytes, "vault", "", volume.backup, (), state)
+    if status is None:
+        state = "offline" if volume.service is Service.OFFLINE else "not replicated"
+        return VolumeHealth(
+            volume.name, volume.lun, volume.size_bytes, "local", "", volume.group, (volume.service,), state
+        )
+    kind = "active/active" if status.is_stretched else "active/passive"
+    return VolumeHealth(
+        volume.name,
+        volume.lun,
+        status.size_bytes,
+        QUORUM_DISK if view.has(StatusFlag.QUORUM) else kind,
+        volume.pair,
+        status.group_name,
+        (volume.service, view.peer_service),
+        _describe_state(view, status),
+        {PairRole.P_VOL: view.site, PairRole.S_VOL: view.peer}.get(status.role, ""),
+        owner="" if status.owner is None else status.owner.initiator_name,
+        owner_site="" if status.owner is None else status.sites.of(status.owner_serial),
+    )
+
+
+def _describe_state(view: VolumeView, status: PairStatus) -> str:
+    """Return the name of the state. The view knows of two conditions that the pair's own status may lack."""
+    if view.volume.service is Service.OFFLINE:
+        return "offline"
+    return "split brain" if view.is_split_brain else status.state_name

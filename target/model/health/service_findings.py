@@ -1,0 +1,182 @@
+"""The findings on the service that hosts get from a volume, and on its disks."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from storage_model.nexus import shorten_name
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_json import sides_needing_force
+from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
+from target.model.health.facts import CauseKind, DiskState, Service, VolumeFacts
+from target.model.health.group_advice import find_resync_tear
+from target.model.health.report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level
+from target.model.health.volume_view import VolumeView
+
+_REFUSALS = {
+    Service.READ_ONLY: "hosts can only read",
+    Service.HELD: "hosts are waiting",
+    Service.REFUSED: "hosts are refused",
+    Service.OFFLINE: "offline",
+}
+_STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.ROLLED_BACK
+_RESCAN = Fix("At each such Linux host", "echo 1 > /sys/block/sdX/device/delete; iscsiadm -m session -R")
+
+
+def check_service(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding for each site that does not serve the volume although it should."""
+    volume, peer_service = view.volume, view.peer_service
+    if volume.service in _REFUSALS:
+        yield _report_refusal(
+            view, view.site, volume, Level.NO_SERVICE, *suggest_takeover(view, _list_next_owners(view))
+        )
+    elif volume.service is Service.STANDBY and view.is_peer_missing:
+        assert view.status is not None
+        is_readable = view.status.host_service is not HostService.NONE
+        yield view.report(
+            Kind.NOT_SERVED,
+            f"{_REFUSALS[Service.READ_ONLY if is_readable else Service.REFUSED]} at {view.site}",
+            _add_risk(view, "this is the secondary"),
+            *suggest_takeover(view, _list_next_owners(view)),
+            site=view.site,
+            since=view.status.suspended_at or None,
+            level=Level.AT_RISK if is_readable and not view.link.is_up else Level.NO_SERVICE,
+        )
+    if view.remote is not None and peer_service in _REFUSALS:
+        level = Level.AT_RISK if volume.service is Service.READ_WRITE else Level.NO_SERVICE
+        yield _report_refusal(view, view.peer, view.remote, level)
+
+
+def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
+    kind, detail = Kind.NOT_SERVED, volume.cause
+    if volume.service is Service.OFFLINE:
+        kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairvol config reload"),)
+        accept = f"pairvol volume accept {volume.name} --force"
+        if volume.cause_kind is CauseKind.SIDE_FILES:
+            fixes += (Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept),)
+        elif volume.pair and volume.cause_kind is not CauseKind.GROUP:
+            fixes += suggest_replacement(view, site)
+        elif volume.cause_kind is CauseKind.FOREIGN_STORE:
+            fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
+    elif volume.cause_kind is CauseKind.RESTORE:
+        fixes = tuple(_suggest_end_of_restore(view, site, volume))
+    elif volume is view.volume:
+        detail = _add_risk(view, detail)
+    text = f"{_REFUSALS[volume.service]} at {site}"
+    return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
+
+
+def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
+    if not (command := volume.restore_command):
+        yield Fix("To see the state of the snapshot", "pairvol snapshot list")
+        return
+    if volume.can_continue_restore:
+        yield Fix(f"To wait for it or, after fixing an error, to continue it, at {site}", command)
+    if volume.disk is not DiskState.STALLED:  # an abort waits for the disk
+        connected = f", once {view.peer} is connected" if volume.pair and not view.link.is_up else ""
+        yield Fix(f"If it cannot finish, to abort it{connected}, at {site}", f"{command} --abort --force")
+
+
+def _is_known_bad(status: PairStatus) -> bool:
+    has_image = status.image is not None and status.image.state is not ImageState.KEPT
+    return has_image or bool(status.flags & _STALE_FLAGS) or status.own_side in sides_needing_force(status)
+
+
+def _add_risk(view: VolumeView, cause: str) -> str:
+    """Return ``cause`` with a warning of lost writes after a forced takeover, if the array cannot rule them out."""
+    if view.status is None or view.status.role is PairRole.SMPL or view.has(StatusFlag.LINK_UP):
+        return cause
+    if _is_known_bad(view.status) or view.volume.service is Service.READ_ONLY:
+        return cause
+    risk = f"this replica may be stale, if {view.peer} has continued alone"
+    return f"{cause}; {risk}" if cause else risk
+
+
+def _list_next_owners(view: VolumeView) -> list[str]:
+    """Return the choices for the owner of the group's quorum disk. An owner at this site keeps the disk."""
+    disk = view.quorum_disk
+    if disk is None or disk.status is None:
+        return []
+    candidates = disk.list_candidates()
+    return [disk.status.local_owner] if disk.status.local_owner in candidates else candidates
+
+
+def suggest_takeover(view: VolumeView, owners: Sequence[str], premise: str = "") -> tuple[Fix, ...]:
+    """Return the forced takeover of the volume's group, if one can help, with each of ``owners`` as an alternative.
+
+    ``premise`` is a further condition for a change of the quorum disk's owner.
+    """
+    takeover = _find_takeover(view)
+    if takeover is None:
+        return ()
+    if not owners:
+        return (takeover,)
+    condition = f"{takeover.condition}, and {premise}" if premise else takeover.condition
+    return tuple(
+        Fix(f"{condition}, to continue on {shorten_name(name)}", f"{takeover.command} --owner {shlex.quote(name)}")
+        for name in owners[:MAX_LISTED_NAMES]
+    )
+
+
+def _find_takeover(view: VolumeView) -> Fix | None:
+    status = view.status
+    if status is None or status.role is PairRole.SMPL or not view.is_peer_missing:
+        return None
+    if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
+        return None  # a takeover is not needed, or would be wrong
+    command = f"pairvol pair takeover {status.group_name or status.pair_name} --force"
+    condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
+    members = [each for each in view.group if each.role is not PairRole.SMPL]
+    images = {each.pair_name: each.image.state for each in members if each.image is not None}
+    if {ImageState.RESTORING, ImageState.RESTORE_FAILED}.intersection(images.values()):
+        return None  # the takeover has happened
+    if ImageState.RESTORABLE in images.values():  # --incomplete would discard the images of the whole group
+        return Fix(f"{condition}, and you accept the older data of the resync image", command)
+    if any(map(_is_known_bad, members)):
+        return Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete")
+    return Fix(condition, command)
+
+
+def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
+    """Return the command that rebuilds the replica at ``site`` on a new disk."""
+    argument = view.local.argument if site == view.site else view.link.peer_argument
+    command = f"pairvol volume move {view.volume.name} --site {argument}"
+    volume, other, is_other_stale = view.remote, view.site, view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
+    if site == view.site:
+        volume, other = view.volume, view.peer
+        is_other_stale = view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED)
+    losses = ["the snapshots there"] if volume is not None and volume.has_snapshots else []
+    losses += [f"the writes that {other} lacks"] if is_other_stale else []
+    if view.status is not None and find_resync_tear([view.status], view.group, other) and not view.status.is_stretched:
+        losses.append(f"the consistency of group {view.status.group_name}")
+    condition = f"If the disk at {site} is lost"
+    if losses:
+        condition, command = f"{condition}, and with it {' and '.join(losses)}", f"{command} --force"
+    if volume is not None and not volume.is_managed and volume.service is not Service.OFFLINE:
+        condition += ", after naming a new one in its configuration file and restarting that array"
+    return (Fix(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", command),)
+
+
+def list_stalled_sites(view: VolumeView) -> list[str]:
+    """Return the sites at which the volume's disk hangs."""
+    volumes = (view.site, view.volume), (view.peer, view.remote)
+    return [site for site, volume in volumes if volume is not None and volume.disk is DiskState.STALLED]
+
+
+def check_disks(view: VolumeView) -> Iterator[Finding]:
+    """Yield the findings on slow and stalled disks, and on host sessions that must rescan, at both sites."""
+    is_paired = view.status is not None and view.status.state is not PairState.SMPL
+    for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
+        if volume is None:
+            continue
+        since = volume.disk_since
+        if volume.disk is DiskState.SLOW:
+            yield view.report(Kind.DISK_SLOW, f"the disk at {site} is slow", site=site, since=since)
+        elif volume.disk is DiskState.STALLED:
+            fixes = suggest_replacement(view, site) if is_paired and list_stalled_sites(view) == [site] else ()
+            yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
+        elif volume.disk is DiskState.FAILED and not is_paired:
+            detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
+            yield view.report(Kind.DISK_FAILED, f"disk failed: {site} has lost writes", detail, site=site, since=since)
+        if volume.stale_lun_sessions:
+            text = f"host sessions at {site} have a stale LUN mapping"
+            yield view.report(Kind.STALE_LUN_MAPPING, text, "the WWID changed, so they must rescan", _RESCAN, site=site)

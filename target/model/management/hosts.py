@@ -1,0 +1,142 @@
+"""The declarations of ``host add``, ``host set``, ``host remove`` and ``host list``."""
+
+from collections.abc import Collection
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.nexus import normalise_name
+from target.model.management.catalog import Account
+from target.model.management.command import CommandSpec, Request
+
+
+def expand_short_name(text: str, known: Collection[str]) -> str | None:
+    """Return the ``known`` initiator that has ``text`` after the colon, or None. Raises UserError if several do."""
+    name = normalise_name(text[:1024])
+    hosts = sorted(each for each in known if name and each.partition(":")[2] == name)
+    if len(hosts) > 1:
+        raise UserError(f"host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
+    return hosts[0] if hosts else None
+
+
+class HostAddRequest(Request, frozen=True):
+    """The volumes to add to the initiator ``name``. A setting that is None or empty keeps its value."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+    groups: tuple[str, ...] = ()
+    near: str | None = None
+    addresses: tuple[str, ...] = ()
+    read_only: bool | None = None
+    chap: bool | None = None
+    mutual: bool | None = None
+    new_secret: bool = False
+    """True to replace the host's secrets with random ones."""
+    chap_account: Account | None = None
+    """An account that the host already has, instead of a generated one."""
+    mutual_account: Account | None = None
+    must_exist: bool = False
+    """True for ``host set``, so that a misspelt name does not add a host."""
+
+
+class Portal(Message, frozen=True):
+    """An address at which hosts log in, as ``ADDRESS:PORT``, and its portal group tag."""
+
+    address: str
+    tag: int
+
+
+class HostVolume(Message, frozen=True):
+    name: str
+    lun: int
+    wwid: str
+    needs_shim: bool = False
+    """True for an active/passive quorum disk."""
+
+
+class HostPaths(Message, frozen=True):
+    """The target and the volumes of one site, as a host sees them."""
+
+    site: str
+    target: str
+    portals: tuple[Portal, ...]
+    volumes: tuple[HostVolume, ...]
+    logged_in: bool
+
+
+class HostShim(Message, frozen=True):
+    """The token for ``pairvol shim``, and the site whose first portal that shim relays."""
+
+    token: str
+    site: str
+
+
+class HostAddResult(Message, frozen=True):
+    """The host's settings, and all that it needs to log in."""
+
+    name: str
+    near: str | None
+    read_only: bool
+    addresses: tuple[str, ...]
+    chap: Account | None
+    mutual: Account | None
+    sites: tuple[HostPaths, ...]
+    kept_hosts: tuple[str, ...]
+    """The hosts that were logged in without a rule, and now have one for all volumes."""
+    absent_site: str | None
+    """The peer, if it receives the change only when it connects."""
+    shim: HostShim | None = None
+    """The host's shim, if it can write an active/passive quorum disk and its site is connected."""
+    has_stale_shim_login: bool = False
+    """True if the command has moved the host's shim to the other site, or has made the host read-only."""
+
+
+class HostRemoveRequest(Request, frozen=True):
+    """The ``volumes`` to take from the initiator ``name``. Without any, the host is removed."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+
+
+class HostRemoveResult(Message, frozen=True):
+    """The ``sites`` at which the host has lost anything."""
+
+    name: str
+    volumes: tuple[str, ...]
+    sites: tuple[str, ...]
+    still_admitted_by: str | None
+    """The pattern of a hand-written rule that matches the removed host."""
+    absent_site: str | None
+
+
+class ListedHost(Message, frozen=True):
+    """One access rule. ``volumes`` is None for all, and ``chap`` is "none", "one-way" or "mutual"."""
+
+    name: str
+    volumes: tuple[str, ...] | None
+    near: str | None
+    read_only: bool
+    admin: bool
+    chap: str
+    addresses: tuple[str, ...]
+    managed: bool
+    """False for a hand-written rule."""
+    sessions: int
+
+
+class SiteHosts(Message, frozen=True):
+    """The access rules of one site. Without any, it admits every initiator."""
+
+    site: str
+    has_rules: bool
+    hosts: tuple[ListedHost, ...]
+
+
+class HostListResult(Message, frozen=True):
+    sites: tuple[SiteHosts, ...]
+    absent_site: str | None
+
+
+HOST_ADD = CommandSpec("host add", HostAddRequest, HostAddResult)
+HOST_SET = CommandSpec("host set", HostAddRequest, HostAddResult)
+HOST_REMOVE = CommandSpec("host remove", HostRemoveRequest, HostRemoveResult)
+HOST_LIST = CommandSpec("host list", Request, HostListResult, is_read_only=True)

@@ -1,0 +1,148 @@
+"""The declarations of ``pairvol pair``, ``volume verify`` and ``volume activate``."""
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from storage_model.formats import Message
+from storage_model.pair.states import Side
+from target.model.health.facts import QuorumHost
+from target.model.health.report import VolumeHealth
+from target.model.management.command import CommandSpec, Request
+
+VerifyPhase = Literal["running", "ended", "aborted"]
+WaitState = Literal["in-sync", "protected", "copying", "split", "suspended", "armed"]
+
+
+class UsageRequest(Request, frozen=True):
+    pairs: tuple[str, ...]
+
+
+class ReplicaUsage(Message, frozen=True):
+    """The logged-in hosts that a replica serves, and whether it may have writes that the other replica lacks."""
+
+    hosts: tuple[str, ...] = ()
+    has_own_writes: bool = False
+    new_wwid_sources: tuple[Side, ...] = ()
+    """The resync sources with which the pair would get a new WWID."""
+    quorum_hosts: tuple[QuorumHost, ...] = ()
+    has_registrations: bool = False
+
+
+class PairUsage(Message, frozen=True):
+    """The replicas of both sites, by pair name. ``peer`` is empty if the peer does not respond."""
+
+    local: dict[str, ReplicaUsage]
+    peer: dict[str, ReplicaUsage]
+
+
+class PairsRequest(Request, frozen=True):
+    """``name`` selects a volume or a group, and ``single`` the volume instead of its group."""
+
+    name: str
+    single: bool = False
+
+
+class SplitRequest(PairsRequest, frozen=True):
+    writable: bool = False
+
+
+class ResyncRequest(PairsRequest, frozen=True):
+    source: str | None = None
+    """The site whose data is kept. The default is the primary site."""
+    incomplete: bool = False
+    wait: bool = False
+
+
+class SwapRequest(PairsRequest, frozen=True):
+    to: str | None = None
+
+
+class TakeoverRequest(PairsRequest, frozen=True):
+    incomplete: bool = False
+    owner: str | None = None
+
+
+class WaitRequest(PairsRequest, frozen=True):
+    state: WaitState = "in-sync"
+    timeout: Annotated[float, Meta(ge=0)] | None = None
+    """The limit in seconds, or None for no limit."""
+
+
+class PairResult(Message, frozen=True):
+    """The selected volumes after the command. ``problem`` says why they have not reached its goal, or is ""."""
+
+    volumes: tuple[VolumeHealth, ...]
+    problem: str = ""
+
+
+class ThrottleRequest(Request, frozen=True):
+    name: str
+    rate: str
+    """Bytes per second, such as "20M", or "unlimited"."""
+    single: bool = False
+
+
+class ThrottleResult(Message, frozen=True):
+    """The limit, of which 0 is unlimited. ``only_site`` is the one site that has it, or None if both have."""
+
+    name: str
+    bytes_per_second: int
+    only_site: str | None
+    volumes: tuple[VolumeHealth, ...]
+
+
+class VerifyRequest(PairsRequest, frozen=True):
+    no_wait: bool = False
+
+
+class ByteRange(Message, frozen=True):
+    offset_bytes: int
+    length_bytes: int
+
+
+class VolumeVerify(Message, frozen=True):
+    """The latest verify of one volume. ``busy_bytes`` were skipped, because hosts kept writing to them."""
+
+    volume: str
+    state: VerifyPhase
+    size_bytes: int
+    compared_bytes: int
+    differing_bytes: int
+    busy_bytes: int
+    mismatches: tuple[ByteRange, ...]
+    """The ranges that this verify and earlier ones have found to differ."""
+    repair: str
+    """The command that repairs them with the data of SITE, or ""."""
+
+    @property
+    def is_equal(self) -> bool:
+        return self.state == "ended" and not self.differing_bytes
+
+
+class VerifyResult(Message, frozen=True):
+    volumes: tuple[VolumeVerify, ...]
+    has_waited: bool
+
+
+class ActivateRequest(Request, frozen=True):
+    volumes: tuple[str, ...]
+    """The names or LUNs of the volumes."""
+
+
+class ActivateResult(Message, frozen=True):
+    """The LUNs and the names of the volumes of which this array is now the active gateway."""
+
+    activated: tuple[int, ...]
+    volumes: tuple[str, ...]
+
+
+PAIR_SPLIT = CommandSpec("pair split", SplitRequest, PairResult)
+PAIR_RESYNC = CommandSpec("pair resync", ResyncRequest, PairResult)
+PAIR_SWAP = CommandSpec("pair swap", SwapRequest, PairResult)
+PAIR_TAKEOVER = CommandSpec("pair takeover", TakeoverRequest, PairResult)
+PAIR_THROTTLE = CommandSpec("pair throttle", ThrottleRequest, ThrottleResult)
+PAIR_WAIT = CommandSpec("pair wait", WaitRequest, PairResult, is_read_only=True)
+PAIR_USAGE = CommandSpec("pair usage", UsageRequest, PairUsage, is_read_only=True)
+VOLUME_VERIFY = CommandSpec("volume verify", VerifyRequest, VerifyResult)
+VOLUME_ACTIVATE = CommandSpec("volume activate", ActivateRequest, ActivateResult)

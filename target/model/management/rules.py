@@ -1,0 +1,261 @@
+"""The rules that span the entries of the catalog and the volumes of a site.
+
+A command refuses a change that breaks a rule. But two disconnected sites can each make a valid change, and the merge of
+both can break one. Each array therefore evaluates the same function, :func:`find_conflicts`, for every version of the
+catalog, and ``pairvol health`` reports the result. Nothing resolves a conflict automatically, and no snapshot or
+recovery point expires because of one.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from storage_model.errors import UserError
+from storage_model.formats import Message, Unsigned
+from storage_model.pair.agreement import MAX_GROUP_PAIRS
+from target.model.health.facts import Conflict, InstallationRule
+from target.model.health.report import list_names
+from target.model.management.catalog import BACKUP, SCHEDULE, Catalog, Mode, Schedule, name_entry
+from target.model.management.groups import Group, Groups, Member
+
+MAX_ACCESS_RULES = 1024
+MAX_SCHEDULES = 1024
+"""The limit for the snapshot schedules, and that for the backups."""
+
+_TRANSITIONAL = (InstallationRule.PARTLY_REPLICATED, InstallationRule.SCHEDULE_SUBJECT, InstallationRule.OVERRIDDEN)
+"""The rules that a command may break, because the operator needs several commands to reach a valid state."""
+
+_Choice = tuple[str, str]
+
+
+class SiteInventory(Message, frozen=True):
+    """The part of the configuration that only the site ``name`` knows, and the replicas that it has now."""
+
+    name: str
+    serial: str
+    peer_name: str = ""
+    peer_serial: str = ""
+    members: tuple[Member, ...] = ()
+    written_rule_count: Unsigned = 0
+    """The number of access rules that are not for a host of the catalog."""
+
+    def with_member(self, member: Member) -> "SiteInventory":
+        """Add a volume, or replace the one with its name."""
+        return replace(self, members=(*(each for each in self.members if each.volume != member.volume), member))
+
+
+def find_conflicts(catalog: Catalog, site: SiteInventory) -> tuple[Conflict, ...]:
+    """Return the rules that ``site`` breaks once it has applied ``catalog``, and the values that merges overrode."""
+    own = {each.volume: each for each in site.members}
+    ordered = [Member.of(name, entry.settings) for name, entry in catalog.volumes.items() if entry.removal is None]
+    blocked = [each for each in ordered if _is_namesake(catalog, site, own.get(each.volume))]
+    groups = Groups((*site.members, *(each for each in ordered if each not in blocked)))
+    return (
+        *(_report_namesake(site, each) for each in blocked),
+        *_check_pair_names(site, ordered),
+        *_check_luns(site, groups),
+        *(conflict for group in groups.by_name.values() for conflict in _check_group(site, groups, group)),
+        *(conflict for kind in _list_kinds(catalog) for conflict in _check_schedules(catalog, site, groups, kind)),
+        *_check_hosts(catalog, site),
+        *_list_overridden(catalog, groups),
+    )
+
+
+def check_change(before: Catalog, site_before: SiteInventory, after: Catalog, site_after: SiteInventory) -> None:
+    """Raise UserError if a change breaks a rule. A conflict that exists already does not prevent other changes."""
+    known = {(each.rule, each.subject) for each in find_conflicts(before, site_before)}
+    for conflict in find_conflicts(after, site_after):
+        if conflict.rule not in _TRANSITIONAL and (conflict.rule, conflict.subject) not in known:
+            raise UserError(conflict.text, fix=conflict.alternative)
+
+
+def list_held(conflicts: Iterable[Conflict]) -> set[str]:
+    """Return the schedules and backups that must delete nothing, each as the result of ``name_entry``."""
+    return {entry for conflict in conflicts for entry in conflict.held}
+
+
+# Volumes and groups
+
+
+def _is_namesake(catalog: Catalog, site: SiteInventory, own: Member | None) -> bool:
+    """Return True for a local volume with the name of a replicated one, of which it is not to become a replica."""
+    return own is not None and own.mode is Mode.LOCAL and site.serial not in catalog.volumes[own.volume].adopted_at
+
+
+def _hold_both(name: str) -> tuple[str, ...]:
+    """Return the entries to hold if ``name`` may now select other data than that of its snapshots."""
+    return name_entry(SCHEDULE, name), name_entry(BACKUP, name)
+
+
+def _suggest_removal(site: SiteInventory, member: Member) -> _Choice:
+    """Return the way to free the name and the LUN of a volume at ``site``, without deleting its data."""
+    name = member.volume
+    if member.mode is not Mode.LOCAL:
+        condition = f"To stop replicating {name}, run at {site.peer_name}"
+        return condition, f"pairvol volume set {name} --local --force"
+    condition = f"To remove the local {name} and its snapshots, and keep its file for volume add, run at {site.name}"
+    return condition, f"pairvol volume remove {name} --force"
+
+
+def _report_namesake(site: SiteInventory, replicated: Member) -> Conflict:
+    name = replicated.volume
+    text = f"{name} is the name of a replicated volume, and of a local one at {site.name}"
+    choices = _suggest_removal(site, Member(name, 0)), _suggest_removal(site, replicated)
+    return Conflict(InstallationRule.NAME, name, text, "choose another name", choices, _hold_both(name))
+
+
+def _check_pair_names(site: SiteInventory, ordered: Iterable[Member]) -> Iterator[Conflict]:
+    volumes = {each.pair: each.volume for each in site.members}
+    for member in ordered:
+        if (volume := volumes.get(member.pair, member.volume)) != member.volume:
+            text = f"volume {volume} at {site.name} has a pair named {member.pair}"
+            yield Conflict(
+                InstallationRule.NAME, member.pair, text, "choose another name", (_suggest_removal(site, member),)
+            )
+
+
+def _check_luns(site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
+    owners: dict[int, Member] = {}
+    for member in groups.members.values():
+        if (owner := owners.setdefault(member.lun, member)) is not member:
+            text = f"LUN {member.lun} at {site.name} belongs to both {owner.volume} and {member.volume}"
+            choices = _suggest_removal(site, owner), _suggest_removal(site, member)
+            yield Conflict(InstallationRule.LUN, member.volume, text, "choose another --lun", choices)
+
+
+def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[Conflict]:
+    name = group.name
+    if (namesake := groups.find_member(name)) is not None and namesake not in group.members:
+        text = f"{name} is the name of a group, and of a volume outside that group at {site.name}"
+        moves = " && ".join(f"pairvol volume set {each} --group NEW_GROUP" for each in group.volumes)
+        choices = [(f"To rename the group, run at {site.name}", moves)]
+        if namesake.mode is Mode.LOCAL:
+            choices.append(_suggest_removal(site, namesake))
+        yield Conflict(
+            InstallationRule.NAME, name, text, "choose another name or --group", tuple(choices), _hold_both(name)
+        )
+    replicated = [each for each in group.members if each.mode is not Mode.LOCAL]
+    if len(replicated) > MAX_GROUP_PAIRS:
+        text = f"group {name} has more than {MAX_GROUP_PAIRS} replicated volumes"
+        yield Conflict(
+            InstallationRule.LIMIT, name, text, "choose another --group", (_suggest_leaving(site, replicated[-1]),)
+        )
+    if {Mode.REPLICATED, Mode.STRETCHED} <= group.modes:
+        text = f"group {name} cannot have both active/active and active/passive volumes"
+        others = tuple(_suggest_leaving(site, each) for each in replicated if each.mode is not replicated[0].mode)
+        yield Conflict(InstallationRule.GROUP_MODE, name, text, "use the mode of the group, or another --group", others)
+    elif replicated and Mode.LOCAL in group.modes:
+        yield _report_partly_replicated(site, group, replicated[0].mode)
+
+
+def _suggest_leaving(site: SiteInventory, member: Member) -> _Choice:
+    condition = f"To take {member.volume} out of the group, run at {site.name}"
+    return condition, f"pairvol volume set {member.volume} --group NEW_GROUP"
+
+
+def _report_partly_replicated(site: SiteInventory, group: Group, mode: Mode) -> Conflict:
+    local = [each for each in group.members if each.mode is Mode.LOCAL]
+    names = list_names([each.volume for each in local])
+    text = f"group {group.name} is only partly replicated, so a failover would leave {names} at {site.name}"
+    commands = " && ".join(f"pairvol volume set {each.volume} {mode.option}" for each in local)
+    replication = f"To replicate the rest, run at {site.name}", commands
+    return Conflict(
+        InstallationRule.PARTLY_REPLICATED, group.name, text, "", (replication, _suggest_leaving(site, local[0]))
+    )
+
+
+# Schedules and backups
+
+
+@dataclass(frozen=True, slots=True)
+class _Kind:
+    """The snapshot schedules, or the backups. ``end`` is the command that ends one, with ``{}`` for its name."""
+
+    name: str
+    schedules: Mapping[str, Schedule]
+    end: str
+
+    def suggest_end(self, name: str) -> _Choice:
+        return f"To end the {self.name} of {name}, which deletes nothing", f"pairvol {self.end.format(name)}"
+
+
+def _list_kinds(catalog: Catalog) -> tuple[_Kind, _Kind]:
+    return (
+        _Kind(SCHEDULE, catalog.schedules, "snapshot schedule {} --off"),
+        _Kind(BACKUP, catalog.backups, "backup remove {} --force"),
+    )
+
+
+def _check_schedules(catalog: Catalog, site: SiteInventory, groups: Groups, kind: _Kind) -> Iterator[Conflict]:
+    if len(kind.schedules) > MAX_SCHEDULES:
+        text = f"there can be at most {MAX_SCHEDULES} {kind.name}s"
+        yield Conflict(
+            InstallationRule.LIMIT, f"{kind.name}s", text, "put volumes into groups", (kind.suggest_end("NAME"),)
+        )
+    leaving = {each for name, entry in catalog.volumes.items() for each in (name, entry.settings.group)}
+    selected = {name: _select_scheduled(site, groups, name, each) for name, each in kind.schedules.items()}
+    for name, members in selected.items():
+        if not (members or name in leaving or kind.schedules[name].site == site.peer_serial):
+            text = f"{name} has a {kind.name}, but {site.name} has no such volume or group"
+            yield Conflict(InstallationRule.SCHEDULE_SUBJECT, name, text, "", (kind.suggest_end(name),))
+        elif members and (group := members[0].group) != name and members[0] in selected.get(group, ()):
+            text = f"the {kind.name} of {group} includes volume {name}, which cannot have one of its own too"
+            # The recovery points of the two names are separate, so both backups continue.
+            held = (name_entry(SCHEDULE, name), name_entry(SCHEDULE, group)) if kind.name == SCHEDULE else ()
+            choices = kind.suggest_end(name), kind.suggest_end(group)
+            alternative = f"first run pairvol {kind.end.format(name)}, or the same for {group}"
+            yield Conflict(
+                InstallationRule.SCHEDULE_OVERLAP, f"{kind.name} of {name}", text, alternative, choices, held
+            )
+
+
+def _select_scheduled(site: SiteInventory, groups: Groups, name: str, schedule: Schedule) -> tuple[Member, ...]:
+    """Return the volumes of a schedule at ``site``. One that the peer has added never selects only local volumes."""
+    members = groups.select(name)
+    return () if schedule.site == site.peer_serial and not any(each.pair for each in members) else members
+
+
+# Hosts
+
+
+def _check_hosts(catalog: Catalog, site: SiteInventory) -> Iterator[Conflict]:
+    if len(catalog.hosts) + site.written_rule_count > MAX_ACCESS_RULES:
+        text = f"a site can have at most {MAX_ACCESS_RULES} access rules"
+        choice = "For each host too many", "pairvol host remove IQN"
+        yield Conflict(InstallationRule.LIMIT, "hosts", text, "remove a host first", (choice,))
+    mutual_secrets = {host.mutual.secret for host in catalog.hosts.values() if host.mutual}
+    for name, host in catalog.hosts.items():
+        if host.chap and host.chap.secret in mutual_secrets:
+            text = f"the CHAP secret of {name} cannot also be a mutual CHAP secret"  # RFC 7143 §9.2.1
+            choice = "To replace it, and then configure the host", f"pairvol host set {name} --new-secret --force"
+            yield Conflict(InstallationRule.CHAP, name, text, "give the host another one", (choice,))
+        if host.mutual and not host.chap:
+            choices = (
+                ("To require CHAP, and then configure the host", f"pairvol host set {name} --chap --force"),
+                ("If the host needs no CHAP", f"pairvol host set {name} --no-mutual"),
+            )
+            yield Conflict(
+                InstallationRule.CHAP, name, f"{name} has mutual CHAP, which requires CHAP", "add --chap", choices
+            )
+
+
+# Overridden values
+
+
+def _list_overridden(catalog: Catalog, groups: Groups) -> Iterator[Conflict]:
+    for entry, text in catalog.overridden.items():
+        kind, _, name = entry.partition("/")
+        held: tuple[str, ...] = ()
+        if kind == SCHEDULE:
+            command = f"snapshot schedule {name} "
+            command += f"--keep {catalog.schedules[name].keep}" if name in catalog.schedules else "--off"
+            held = (entry,)
+        elif kind == BACKUP:
+            command = f"backup {'add' if name in catalog.backups else 'remove'} {name}"
+            is_replicated = any(each.pair for each in groups.select(name))
+            held = () if is_replicated else (entry,)  # each site may have sent a volume of its own under that name
+        elif entry == "witness":
+            command = "witness set TOKEN"
+        else:
+            command = f"host {'add' if entry in catalog.hosts else 'remove'} {entry}"
+        choice = "To accept the present settings", f"pairvol {command}"
+        yield Conflict(InstallationRule.OVERRIDDEN, f"{kind} of {name}" if name else entry, text, "", (choice,), held)

@@ -1,0 +1,44 @@
+"""The declarations of ``volume move`` and ``volume accept``, which change the backing store of a volume."""
+
+from storage_model.formats import Message
+from target.model.management.command import CommandSpec, Request
+
+
+class VolumeMoveRequest(Request, frozen=True):
+    """The volume or pair ``name``, whose replica at ``site`` moves to the absolute path ``file``, or to a new file."""
+
+    name: str
+    site: str
+    file: str | None = None
+    no_wait: bool = False
+
+
+class VolumeMoveResult(Message, frozen=True):
+    """The replica's store, its previous one unless an earlier run has replaced that, and the name of the pair state."""
+
+    name: str
+    site: str
+    file: str
+    old: str | None
+    is_changed: bool
+    state: str
+
+
+class AcceptRequest(Request, frozen=True):
+    """The offline volume ``name``. With ``same_data``, its file is an exact copy of the recorded one."""
+
+    name: str
+    same_data: bool = False
+
+
+class AcceptResult(Message, frozen=True):
+    """The state of the volume after the command. ``problem`` says why hosts cannot use it yet, or is ""."""
+
+    name: str
+    site: str
+    wwid: str
+    problem: str
+
+
+VOLUME_MOVE = CommandSpec("volume move", VolumeMoveRequest, VolumeMoveResult)
+VOLUME_ACCEPT = CommandSpec("volume accept", AcceptRequest, AcceptResult)
