@@ -31,8 +31,8 @@ from target.cli.command import Command
 from target.cli.table import load_commands
 from target.configuration.config import list_sections
 from target.configuration.schema import Key, Table, list_keys, write_value
+from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics
-from target.management.services.web.status import build_status
 from target.model.health.report import ScheduleSummary
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 from target.testing import ArrayPair

@@ -23,6 +23,7 @@ from storage_model.protocol.pair_status import HostService, PairStatus, StatusFl
 from storage_model.standards.scsi_sense_codes import format_sense
 from target.array.quorum_hosts import list_quorum_hosts
 from target.configuration.portals import all_portal_groups
+from target.management.commands.status_document import UNRESTRICTED_NEXUS
 from target.management.execution.context import (
     Context,
     PeerSession,
@@ -31,7 +32,6 @@ from target.management.execution.context import (
     require_trusted_link,
     step,
 )
-from target.management.services.web.status import UNRESTRICTED_NEXUS
 from target.model.array_report import ArrayReport
 from target.model.management.command import Request
 from target.model.management.pair import PairUsage, ReplicaUsage, UsageRequest

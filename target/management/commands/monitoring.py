@@ -9,8 +9,8 @@ from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.nexus import is_full_name
 from target.array.array import Array
 from target.events.history import MAX_EVENTS, select_events
+from target.management.commands.status_document import report_array
 from target.management.execution.context import Context, handles, step
-from target.management.services.web.status import report_array
 from target.model.api import MAX_REPLY_BYTES, JsonObject
 from target.model.health.report import Level
 from target.model.management.command import Request

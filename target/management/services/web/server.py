@@ -17,9 +17,9 @@ from storage_model.options.secret import Secret, has_token
 from storage_model.process.tcp import listen_http
 from target.array.array import Array
 from target.array.report import enable_statistics
+from target.management.commands.status_document import build_status
 from target.management.services.web import load_history
 from target.management.services.web.metrics import render_metrics
-from target.management.services.web.status import build_status
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.io_statistics import IoStatistics
 
