@@ -18,9 +18,9 @@ from target.configuration.config import ArrayConfig
 from target.configuration.options import apply_options, parse_access_option, parse_volume_option
 from target.configuration.portals import all_portal_groups
 from target.configuration.schema import Origin, parse_address
-from target.embedded.faults import UnusedFaultWarning
-from target.embedded.http_sites import SiteResources
-from target.embedded.sites import ArrayPair, StretchedPair, TwoSites
+from target.testing.faults import UnusedFaultWarning
+from target.testing.http_sites import SiteResources
+from target.testing.sites import ArrayPair, StretchedPair, TwoSites
 
 _HONOURED_OPTIONS = (
     "volume portal access discovery login log_level allow_faults fault_control fault_token_file fault_token_env".split()

@@ -17,7 +17,7 @@ from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
-FIXTURES = ("target/testing/", "target/embedded/")
+FIXTURES = ("target/testing/",)
 INITIATOR_USERS = (*FIXTURES, "target/cli/", "target/demo/", "target/harness/")
 MAX_FUNCTION_LINES, LONG_FILE_LINES = 70, 1000
 

@@ -1,10 +1,10 @@
-"""Common commands for a ``target.testing.Device``."""
+"""Common commands for a ``pairvol.testing.Device``."""
 
 from concurrent.futures import Future
 
+from pairvol.testing import Device, IscsiArray, Reply
 from storage_model.standards.scsi_cdb import FUA, OperationCode, PrOutAction, encode_block_cdb
 from target.harness.waiting import wait_until
-from target.testing import Device, IscsiArray, Reply
 
 TEST_UNIT_READY = "00 00 00 00 00 00"
 FLUSH = "35 00 00000000 00 0000 00"

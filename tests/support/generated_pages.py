@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from pairvol.testing import ArrayPair
 from scripts.benchmark import chart
 from scripts.benchmark.report import CHART, PAGE_PARTS, PUBLISHED, Report
 from storage_model.options.broker import FORBIDDEN_KEY
@@ -35,7 +36,6 @@ from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics
 from target.model.health.report import ScheduleSummary
 from target.model.management.backup import ScheduleKind, ScheduleStatus
-from target.testing import ArrayPair
 from tests.support.pages import ROOT, pages
 
 UPDATE_COMMAND = "python -m tests.support.generated_pages"

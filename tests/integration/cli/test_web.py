@@ -16,11 +16,11 @@ from pyscsi.pyscsi.scsi import SCSI
 
 from initiator_shim.device import ReservationConflict
 from initiator_shim.pyscsi_commands import Reserve6
+from pairvol.testing import ArrayPair, Site
 from target.harness.processes import ROOT, free_port
 from target.harness.waiting import wait_until
 from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics as metrics_of
-from target.testing import ArrayPair, Site
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.idle_clients import idle_http_clients

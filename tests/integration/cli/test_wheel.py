@@ -66,7 +66,7 @@ def test_fixtures_load_by_themselves_on_first_use(build_files: dict[str, str], p
     assert "2 passed in" in run_in_project(tmp_path, files, prefix / "bin/python", "pytest", "-Werror")
 
 
-@pytest.mark.parametrize("module", ["target.testing", "pairvol.testing"])
+@pytest.mark.parametrize("module", ["pairvol.testing"])
 def test_pytest_plugins_line_is_harmless(module: str, prefix: Path, tmp_path: Path) -> None:
     files = {"conftest.py": f"pytest_plugins = [{module!r}]", "test_it.py": "def test_it(iscsi_array): pass"}
     assert "1 passed in" in run_in_project(tmp_path, files, prefix / "bin/python", "pytest", "-Werror")

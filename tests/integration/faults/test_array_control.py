@@ -7,10 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.standards.scsi_cdb import PrOutAction
-from target.faults import write_cache
-from target.harness.waiting import wait_until
-from target.testing import (
+from pairvol.testing import (
     ArrayFactory,
     IscsiArray,
     LoginRefused,
@@ -20,6 +17,9 @@ from target.testing import (
     UserError,
     start_array,
 )
+from storage_model.standards.scsi_cdb import PrOutAction
+from target.faults import write_cache
+from target.harness.waiting import wait_until
 from tests.support.fault_commands import (
     FLUSH,
     RESERVE_6,

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from pairvol.testing import ArrayFactory, Device
 from scripts.harness.configuration import section
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
@@ -20,7 +21,6 @@ from target.configuration.login import LoginConfig
 from target.configuration.reload import volume_changes
 from target.harness.processes import ROOT
 from target.scsi.unit.limits import BlockLimits
-from target.testing import ArrayFactory, Device
 
 INVALID_FIELD, INVALID_OPCODE = "5/24/00", "5/20/00"
 

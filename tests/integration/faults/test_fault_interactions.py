@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
+from pairvol.testing import CommandTimeout, IscsiArray, ScsiStatus, SessionLost, UnusedFaultWarning, start_array
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import TaskAttribute
 from target.assembly.config_source import ConfigSource
 from target.cli.main import main as cli
 from target.scsi.unit.task import OUTCOME_UNKNOWN, ScsiTask, TaskOutcome
-from target.testing import CommandTimeout, IscsiArray, ScsiStatus, SessionLost, UnusedFaultWarning, start_array
 from tests.support.array_reload import reload_array
 from tests.support.fault_commands import abort, read, read_cdb, read_letters, write, write_cdb
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from target.testing import ArrayFactory, IscsiArray, SessionLost, UserError
+from pairvol.testing import ArrayFactory, IscsiArray, SessionLost, UserError
 from tests.support.fault_commands import read, read_letters, write
 
 BLOCK_ERASE = "48 02 0000000000 0000 00"

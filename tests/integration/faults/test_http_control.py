@@ -8,9 +8,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from pairvol.testing import ArrayFactory, IscsiArray, SessionLost
 from storage_model.options.address import Address
 from target.array.fault_control.http_control import ArrayResources, serving_http_control
-from target.testing import ArrayFactory, IscsiArray, SessionLost
 from tests.support.fault_commands import read, read_cdb, read_letters, write
 
 

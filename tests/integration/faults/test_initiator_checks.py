@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from pairvol.testing import ArrayFactory, ArrayPair, IscsiArray, Reserve6, StretchedPair, UserError
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
@@ -17,14 +18,13 @@ from storage_model.standards.scsi_pages import vpd_page
 from target.checks.observer import ConnectionObserver
 from target.harness.waiting import wait_until
 from target.scsi.unit.limits import BlockLimits
-from target.testing import ArrayFactory, ArrayPair, IscsiArray, Reserve6, StretchedPair, UserError
 from tests.support.array_command import run
 from tests.support.client_tools import patterned, run_tool
 
 BREAKS_MUST, BREAKS_SHOULD = "12 00 83 0200 00", "28 00 00000000 00 0002 00"
 CLIENT = """
 import os, sys, urllib.request
-from target.testing import Device
+from pairvol.testing import Device
 with Device(os.environ["ISCSI_URL"], "iqn.2026-11.org.example:client", clear_unit_attention=False) as device:
     device.send(sys.argv[1], read=512)
 for path in ("/violations", "/sessions"):

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from initiator_shim.device import Rewrite
+from pairvol.testing import ArrayFactory, Device, IscsiArray, SessionError, TaskFunction
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, NopOutPdu, Pdu, ScsiCommandPdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from target.checks import observer
 from target.checks.rules import Rule
 from target.harness.waiting import wait_until
-from target.testing import ArrayFactory, Device, IscsiArray, SessionError, TaskFunction
 
 Action = Callable[[IscsiArray, Device], object]
 SMALL_BURSTS = {"FirstBurstLength": 2048, "MaxBurstLength": 2048, "MaxRecvDataSegmentLength": 1024}

@@ -8,6 +8,17 @@ from dataclasses import replace
 import pytest
 
 from initiator_shim.initiator.transport import discover
+from pairvol.testing import (
+    ArrayFactory,
+    CommandTimeout,
+    IscsiArray,
+    LoginRefused,
+    LoginStatus,
+    SessionError,
+    SessionLost,
+    TaskFunction,
+    TaskFunctionResponse,
+)
 from storage_model.options.address import split_address
 from storage_model.standards.iscsi_pdu import (
     NO_LUN,
@@ -20,17 +31,6 @@ from storage_model.standards.iscsi_pdu import (
 )
 from target.iscsi.connection import Connection
 from target.iscsi.fault_effects import MAX_PAUSED_REQUESTS
-from target.testing import (
-    ArrayFactory,
-    CommandTimeout,
-    IscsiArray,
-    LoginRefused,
-    LoginStatus,
-    SessionError,
-    SessionLost,
-    TaskFunction,
-    TaskFunctionResponse,
-)
 from tests.support.client_tools import run_tool
 from tests.support.fault_commands import read, read_letters, write, write_cdb
 from tests.support.raw_initiator import RUDE, RawInitiator

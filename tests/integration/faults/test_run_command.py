@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from pairvol.testing import Device
 from storage_model.options.address import split_address
 from target.harness.processes import ROOT, free_port
-from target.testing import Device
 from tests.support.array_command import ANY, assert_user_error, run
 from tests.support.fault_commands import read, write
 

@@ -13,6 +13,7 @@ import pytest
 
 from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from initiator_shim.pyscsi_commands import Reserve6
+from pairvol.testing import ArrayPair
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
 from storage_model.errors import UserError
@@ -21,7 +22,6 @@ from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
-from target.testing import ArrayPair
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
 
 

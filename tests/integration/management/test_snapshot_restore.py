@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from pairvol.testing import IscsiArray, start_array
 from storage_model.errors import UserError
 from storage_model.formats import to_json_value
 from storage_model.pair.record import PairRefused
@@ -23,8 +24,6 @@ from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.embedded.site import Site
-from target.embedded.sites import ArrayPair, StretchedPair
 from target.harness.waiting import wait_until
 from target.management.commands.restore import _find_peer_effects
 from target.management.commands.snapshots import list_abort_losses
@@ -36,7 +35,8 @@ from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory
-from target.testing import IscsiArray, start_array
+from target.testing.site import Site
+from target.testing.sites import ArrayPair, StretchedPair
 from target.volumes.store_access import StoreUnresponsive
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, make_config, running, snapshot_and_overwrite
 

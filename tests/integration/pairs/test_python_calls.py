@@ -22,8 +22,8 @@ from storage_model.standards.iscsi_pdu import DataInPdu, NopInPdu, NopOutPdu, Pd
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_task import ScsiStatus
 from target.array.fault_control import control
-from target.embedded import array, sites
 from target.runtime import loop_handoff
+from target.testing import array, sites
 from tests.support.pair_of_arrays import read_cdb, write_cdb
 from tests.support.raw_initiator import RawInitiator
 

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock
 import aiohttp
 import pytest
 
+from pairvol.testing import Device
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
@@ -22,7 +23,6 @@ from target.harness.waiting import wait_until
 from target.model.api import JsonObject
 from target.model.health.report import Kind
 from target.snapshots import file_store
-from target.testing import Device
 from tests.support.array_reload import reload_array
 from tests.support.client_tools import run_tool
 from tests.support.disk_user import GOOD, DiskUser

@@ -18,13 +18,13 @@ from initiator_shim.config import parse_unit_url
 from initiator_shim.device import Device, ReservationConflict
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pyscsi_commands import Reserve6
+from pairvol.testing import ArrayPair, Site, StretchedPair
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.cli.main import main as cli
 from target.model.health.facts import SiteFacts
-from target.testing import ArrayPair, Site, StretchedPair
 
 READ_10 = "28 00 00000000 00 0001 00"
 at_each_site = pytest.mark.parametrize("name", ["a", "b"])

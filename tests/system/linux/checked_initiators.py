@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from pairvol.testing import IscsiArray, start_array
 from target.harness.waiting import wait_until
-from target.testing import IscsiArray, start_array
 from tests.support.client_tools import run_tool
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import apt_of, unpack

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 import pytest_asyncio
 
-from target.testing import IscsiArray, RequestRecord, ScsiStatus, start_array
+from pairvol.testing import IscsiArray, RequestRecord, ScsiStatus, start_array
 from tests.system.linux.guest import Guest, Step
 from tests.system.linux.network import HOST_ADDRESS, Network
 

@@ -26,7 +26,7 @@ def prepare_imports() -> None:
     A directory without ``__init__.py``, such as the build directory of Maven or Cargo, hides nothing (PEP 420).
     """
     spec = find_spec("target")
-    if spec is not None and spec.origin and not Path(spec.origin).with_name("embedded").joinpath("sites.py").exists():
+    if spec is not None and spec.origin and not Path(spec.origin).with_name("testing").joinpath("sites.py").exists():
         raise ImportError(
             f"{spec.origin} hides pairvol's package 'target'; rename it, or start the array with pairvol run -- pytest"
         )

@@ -23,12 +23,12 @@ from target.assembly.config_source import ConfigSource
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.derivation import NOBODY
-from target.embedded.network import Link, Witness, reserve_port
-from target.embedded.site import Site
 from target.management.setup.commands import SiteOptions, init, join
 from target.model.management.catalog import Mode
 from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest
 from target.model.management.witness import WitnessSettings
+from target.testing.network import Link, Witness, reserve_port
+from target.testing.site import Site
 
 _T = TypeVar("_T")
 

@@ -13,8 +13,8 @@ from aiohttp import web
 from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_seconds
 from target.array.fault_control.http_control import ArrayResources, Handler, describe_routes, read_text
-from target.embedded.site import Site
-from target.embedded.sites import WAIT_SECONDS, ArrayPair, StretchedPair
+from target.testing.site import Site
+from target.testing.sites import WAIT_SECONDS, ArrayPair, StretchedPair
 
 _T = TypeVar("_T")
 _POLL_SECONDS = 0.01

@@ -23,9 +23,9 @@ from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.checks.results import SessionRecord, Violation
 from target.checks.rules import parse_rule
-from target.embedded.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
+from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
 _HOST_PREFIX = "iqn.2026-11.org.pairvol:"
 

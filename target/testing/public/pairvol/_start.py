@@ -15,7 +15,7 @@ from target.assembly.config_source import ConfigSource
 from target.cli.commands.serve import parse_array_arguments
 from target.configuration.options import describe_setting, list_volume_settings
 from target.configuration.portals import MAX_PORTAL_GROUPS
-from target.embedded.array import IscsiArray
+from target.testing.array import IscsiArray
 
 DEFAULT_VOLUMES = ("64MiB",)
 

@@ -16,10 +16,10 @@ from target.api.client import ApiClient
 from target.array.fault_control.control import Testbed
 from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
-from target.embedded.array import IscsiArray, expand_host_name
 from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.model.management.hosts import HOST_ADD, HostAddRequest
 from target.replication.control.control import PairControl
+from target.testing.array import IscsiArray, expand_host_name
 
 _REQUEST_TIMEOUT_SECONDS = 30.0
 _ANY_PORT = Address("127.0.0.1", 0)

@@ -23,5 +23,5 @@ from pairvol._imports import prepare_imports
 
 prepare_imports()
 
-from target.testing import *  # noqa: E402, F403
-from target.testing import __all__ as __all__  # noqa: E402
+from pairvol._exports import *  # noqa: E402, F403
+from pairvol._exports import __all__ as __all__  # noqa: E402
