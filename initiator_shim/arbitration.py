@@ -37,7 +37,7 @@ class Decision:
     """The outcome of arbitrating one host's RESERVE across the sites, and its reason.
 
     If the host won, ``epoch`` is the pair epoch in which it became the owner, now or earlier. If it lost, ``epoch`` is
-    the latest epoch seen, or 0. ``is_arbitrated`` is False if the volume is stretched or not a quorum volume.
+    the latest epoch seen, or 0. ``is_arbitrated`` is False if the volume is active/active or not a quorum volume.
     ``is_withdrawn`` is False if the host lost and the array did not confirm the WITHDRAW command, which releases the
     host's reservation. ``is_renewal`` is True if the owner has repeated its RESERVE of a disk that is not armed.
     """
@@ -96,8 +96,10 @@ async def _decide(
             epoch = status.epoch
             if not status.flags & StatusFlag.QUORUM:
                 return Decision(True, 0, "not a quorum volume", is_arbitrated=False)  # Figure 6
-            if status.is_stretched:
-                return Decision(True, 0, "the arrays replicate the RESERVE of a stretched pair", is_arbitrated=False)
+            if status.is_active_active:
+                return Decision(
+                    True, 0, "the arrays replicate the RESERVE of an active/active pair", is_arbitrated=False
+                )
             if not is_wanted():
                 return Decision(False, epoch, _ABORTED_REASON)
             if status.role is PairRole.SMPL:

@@ -138,7 +138,7 @@ async def _needs_arbitration(control: ControlSession, lun: int) -> bool:
         status = await report_pair_status(control, lun, _STATUS_TIMEOUT_SECONDS)
     except PairCommandFailed:
         return False
-    return StatusFlag.QUORUM in status.flags and not status.is_stretched
+    return StatusFlag.QUORUM in status.flags and not status.is_active_active
 
 
 def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:

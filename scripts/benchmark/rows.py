@@ -13,7 +13,7 @@ ROUND_TRIP_SECONDS = 0.002
 
 
 class Volume(StrEnum):
-    """A volume under test. The pairs have TLS and a witness, and are stretched unless their name says otherwise."""
+    """A volume under test. The pairs have TLS and a witness, and are active/active unless their name says otherwise."""
 
     TGT = "tgt"
     QEMU = "QEMU"

@@ -1,7 +1,7 @@
 """The cost as work grows: many volumes, many sessions, and commands on large ranges.
 
 The experiments use only processes, pairvol, iSCSI, the logs and the kernel's counters, so they can measure any build.
-The pairs are stretched, with TLS and etcd as the witness, and each is its own consistency group.
+The pairs are active/active, with TLS and etcd as the witness, and each is its own consistency group.
 """
 
 import asyncio
@@ -76,7 +76,7 @@ class Setup:
     @asynccontextmanager
     async def sites(self, sizes: Sequence[int], *, is_distant: bool = False) -> AsyncIterator[Sites]:
         """Run two new sites with the volumes v0, v1, ... of ``sizes`` bytes. Their pairs are in SMPL."""
-        pairs = [PairSpec(f"v{lun}", str(size), stretched=True) for lun, size in enumerate(sizes)]
+        pairs = [PairSpec(f"v{lun}", str(size), active_active=True) for lun, size in enumerate(sizes)]
         with TemporaryDirectory(dir=self.directory) as directory:
             run = Sites.run(self.build, Path(directory), self.programs, pairs, is_distant=is_distant, has_etcd=True)
             async with run as sites:

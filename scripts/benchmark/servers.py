@@ -120,7 +120,7 @@ class Servers:
                 options = "--listen=127.0.0.1:0", f"--array={portal}"
                 return {volume: (await enter(running(build.select(Shim(directory, *options, name="shim"))))).urls[0]}
             case Volume.ACTIVE_PASSIVE:
-                return {volume: (await self._start_pair(build, directory, is_stretched=False))[0]}
+                return {volume: (await self._start_pair(build, directory, is_active_active=False))[0]}
             case Volume.P_VOL | Volume.S_VOL:
                 p_vol, s_vol = await self._start_pair(build, directory)
                 return {Volume.P_VOL: p_vol, Volume.S_VOL: s_vol}
@@ -129,10 +129,10 @@ class Servers:
                 return {Volume.DISTANT_P_VOL: p_vol, Volume.DISTANT_S_VOL: s_vol}
 
     async def _start_pair(
-        self, build: Build, directory: Path, *, is_stretched: bool = True, is_distant: bool = False
+        self, build: Build, directory: Path, *, is_active_active: bool = True, is_distant: bool = False
     ) -> tuple[str, str]:
         """Start two sites with one pair. Return the URLs of the P-VOL and the S-VOL."""
-        pairs = [PairSpec("data", str(VOLUME_BYTES), stretched=is_stretched)]
+        pairs = [PairSpec("data", str(VOLUME_BYTES), active_active=is_active_active)]
         sites = await self._stack.enter_async_context(
             Sites.run(build, directory, self._programs, pairs, is_distant=is_distant)
         )

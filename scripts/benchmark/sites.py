@@ -30,8 +30,8 @@ _POLL_SECONDS = 0.05
 
 
 def is_ready(status: PairStatus) -> bool:
-    """Return True if the pair is in PAIR and, if it is stretched, protected."""
-    return status.protection is Protection.PROTECTED if status.is_stretched else status.state is PairState.PAIR
+    """Return True if the pair is in PAIR and, if it is active/active, protected."""
+    return status.protection is Protection.PROTECTED if status.is_active_active else status.state is PairState.PAIR
 
 
 class MeasuredArray(SiteArray):

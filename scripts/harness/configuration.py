@@ -24,9 +24,9 @@ class PairSpec:
     quorum: bool = False
     copy_rate: str = "unlimited"
     group: str = ""
-    stretched: bool = False
+    active_active: bool = False
     leased: bool = False
-    """Whether a stretched pair serves reads under a lease instead of confirming them with the peer."""
+    """Whether an active/active pair serves reads under a lease instead of confirming them with the peer."""
     backends: Mapping[str, Mapping[str, object]] | None = None
     """By site: the keys that replace ``size`` and ``file`` in the volume's section, such as ``rbd``."""
     is_paired: bool = True
@@ -47,8 +47,8 @@ class PairSpec:
             volume=self.name,
             fence=self.fence,
             copy_rate=self.copy_rate,
-            active_active=self.stretched or None,
-            reads="lease" if self.stretched and self.leased else None,
+            active_active=self.active_active or None,
+            reads="lease" if self.active_active and self.leased else None,
             group=self.group or None,
         )
         return volume + pair if self.is_paired else volume

@@ -1,4 +1,4 @@
-"""The witness of a stretched pair as a child process on loopback: the built-in witness, or one etcd member."""
+"""The witness of an active/active pair as a child process on loopback: the built-in witness, or one etcd member."""
 
 import shutil
 import ssl

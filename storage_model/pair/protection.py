@@ -1,4 +1,4 @@
-"""Whether a stretched pair would survive the loss of a site, and the reason if it would not."""
+"""Whether an active/active pair would survive the loss of a site, and the reason if it would not."""
 
 from enum import IntEnum
 

@@ -95,7 +95,7 @@ class PairEpoch(Stored, frozen=True):
     wwid_holder: str = ""
     """The serial number of the array whose volume keeps the pair's WWID after a delete: the one that had the P-VOL."""
     arbiter: str = ""
-    """The arbiter of a stretched pair, which selects the survivor of a partition (``storage_model.pair.tiebreak``)."""
+    """The arbiter of an active/active pair, which selects a partition's survivor (``storage_model.pair.tiebreak``)."""
     is_repair: bool = False
     """True if this resync also copies the regions in which a verify has found different data."""
     empty_at: str = ""
@@ -111,7 +111,7 @@ class PairEpoch(Stored, frozen=True):
     The resync then needs force. Only the survivor has recorded those writes, but the empty array may be the leader.
     """
     is_joining: bool = False
-    """True if this stretched pair was added to an existing consistency group, and has yet to become a member.
+    """True if this active/active pair was added to an existing consistency group, and has yet to become a member.
 
     Until then, the group fails over without the pair, and a fault of the pair does not suspend the group.
     """
@@ -224,7 +224,7 @@ class PairRecord(Stored, frozen=True):
     suspended_at: int = 0
     """The Unix time, by this array's clock, at which a fault stopped mirroring. 0 if none did or if it is unknown."""
     is_clean: bool = False
-    """True for a stretched replica in PAIR whose disk has no unflushed writes, so that a power loss loses none."""
+    """True for an active/active replica in PAIR whose disk has no unflushed writes, so that a power loss loses none."""
     is_peer_ahead_assumed: bool = False
     """True if the peer is in ``ahead`` only because it may continue alone. No write of the peer is known."""
     mismatches: Extents = ()

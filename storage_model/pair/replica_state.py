@@ -33,10 +33,10 @@ class PairIdentity:
     fence: FenceLevel
     volume_id: str = ""
     """The WWID that the local volume has when it is not paired."""
-    is_stretched: bool = False
+    is_active_active: bool = False
     """True for an active/active pair, which hosts read and write through both arrays."""
     uses_leases: bool = False
-    """True if an array of a stretched pair may serve reads under a lease, without a round trip to the peer."""
+    """True if an array of an active/active pair may serve reads under a lease, without a round trip to the peer."""
     is_thin: bool = True
     physical_block_length: int = 0
     """The physical block length that hosts see, in bytes; 0 if it equals the logical block length."""
@@ -59,9 +59,9 @@ class PairIdentity:
     def is_won_by_claim(self) -> bool:
         """True for a quorum volume whose owner is set by a shim's claim, and is stored in the epoch.
 
-        The owner of a stretched quorum volume is the holder of its replicated SCSI-2 reservation instead.
+        The owner of an active/active quorum volume is the holder of its replicated SCSI-2 reservation instead.
         """
-        return self.is_quorum and not self.is_stretched
+        return self.is_quorum and not self.is_active_active
 
 
 class DataState(Enum):
@@ -90,7 +90,7 @@ class WriteMode(Enum):
     MIRROR = auto()
     """Write both replicas: a P-VOL in COPY or PAIR."""
     FORWARD = auto()
-    """Forward the write to the P-VOL's array: the S-VOL of a stretched pair."""
+    """Forward the write to the P-VOL's array: the S-VOL of an active/active pair."""
     BLOCK = auto()
     """Reject the write: a read-only S-VOL, or a P-VOL that is fenced because the peer has taken over."""
 
@@ -116,7 +116,7 @@ class ReadMode(Enum):
     FETCH = auto()
     """Fetch out-of-sync regions from the S-VOL first: a P-VOL that is the target of a copy."""
     FORWARD = auto()
-    """Forward the read to the P-VOL's array: the S-VOL of a stretched pair that is not in PAIR."""
+    """Forward the read to the P-VOL's array: the S-VOL of an active/active pair that is not in PAIR."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,9 +156,9 @@ def compute_replica_state(
     prepared_settings = record.prepared_settings
     may_lease = uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
 
-    if identity.is_stretched and record.state is PairState.PAIR:
+    if identity.is_active_active and record.state is PairState.PAIR:
         read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM
-    elif identity.is_stretched and role is PairRole.S_VOL:
+    elif identity.is_active_active and role is PairRole.S_VOL:
         read = ReadMode.FORWARD
     elif role is PairRole.P_VOL and is_copy_target(record, role):
         read = ReadMode.FETCH
@@ -197,7 +197,7 @@ def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
 
 def _write_mode(record: PairRecord, identity: PairIdentity, role: PairRole) -> WriteMode:
     if role is PairRole.S_VOL:
-        if identity.is_stretched:
+        if identity.is_active_active:
             return WriteMode.FORWARD
         return WriteMode.LOCAL if record.is_s_vol_writable else WriteMode.BLOCK
     if role is PairRole.SMPL:

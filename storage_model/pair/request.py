@@ -93,13 +93,13 @@ def next_epoch(
     joins_group: bool = False,
     renews_wwid: bool = False,
     settings: PairSettings | None = None,
-    is_stretched: bool = False,
+    is_active_active: bool = False,
 ) -> PairEpoch:
     """Return the pair's next epoch: the state, roles and quorum owner that result from ``request``.
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
-    ``joins_group`` is True if a CREATE would add a stretched pair to a group that has other pairs. With
+    ``joins_group`` is True if a CREATE would add an active/active pair to a group that has other pairs. With
     ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). ``settings`` are the configured
     ones, which CREATE and CONFIGURE bring into force. Raises PairRefused.
     """
@@ -133,7 +133,7 @@ def next_epoch(
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
     if request.verb in _ADJUSTING_VERBS:
-        return _adjusted_epoch(base, committed, request, settings, is_stretched=is_stretched)
+        return _adjusted_epoch(base, committed, request, settings, is_active_active=is_active_active)
     if request.verb is PairVerb.HAND_OVER:
         if not record.can_hand_over(request.serial):
             raise PairRefused(Refusal.SUSPENDED_BY_ERROR, "the peer may lack acknowledged writes")
@@ -271,10 +271,15 @@ def _create_epoch(
 
 
 def _adjusted_epoch(
-    base: PairEpoch, committed: PairEpoch, request: PairRequest, settings: PairSettings | None, *, is_stretched: bool
+    base: PairEpoch,
+    committed: PairEpoch,
+    request: PairRequest,
+    settings: PairSettings | None,
+    *,
+    is_active_active: bool,
 ) -> PairEpoch:
     if request.verb is PairVerb.SELECT_ARBITER:
-        if not is_stretched:  # its P-VOL continues without a tiebreak, so its S-VOL must not be able to win one
+        if not is_active_active:  # its P-VOL continues without a tiebreak, so its S-VOL must not be able to win one
             raise PairRefused(Refusal.NOT_CONFIGURED, "only an active/active pair has an arbiter")
         # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
         return replace(base, is_joining=committed.is_joining and not committed.arbiter)
@@ -282,14 +287,14 @@ def _adjusted_epoch(
     if request.verb is PairVerb.GROW:
         return replace(base, size_bytes=max(committed.size_bytes, request.size_bytes))
     assert settings is not None
-    return _configure_epoch(base, settings, is_stretched=is_stretched)
+    return _configure_epoch(base, settings, is_active_active=is_active_active)
 
 
-def _configure_epoch(base: PairEpoch, settings: PairSettings, *, is_stretched: bool) -> PairEpoch:
-    """Return ``base`` with new settings. A stretched pair leaves the arbiter to its old group, and joins the new."""
+def _configure_epoch(base: PairEpoch, settings: PairSettings, *, is_active_active: bool) -> PairEpoch:
+    """Return ``base`` with new settings. An active/active pair leaves the arbiter to its old group, and joins the new."""
     old = base.settings or settings
     value = replace(base, settings=settings, fence=base.fence if settings.fence is old.fence else settings.fence)
-    return replace(value, arbiter="", is_joining=True) if is_stretched and settings.group != old.group else value
+    return replace(value, arbiter="", is_joining=True) if is_active_active and settings.group != old.group else value
 
 
 def _p_vol_lacks_data(record: PairRecord) -> bool:

@@ -1,9 +1,9 @@
-"""The rules that select the surviving array when a stretched pair is partitioned.
+"""The rules that select the surviving array when an active/active pair is partitioned.
 
-While a stretched pair is in PAIR, its epoch names an *arbiter* on which both arrays have agreed in advance. Normally
-the arbiter is a write-once register at the witness: the first array to store its serial number there (compare-and-set)
-takes over, and the other array fences itself. If both arrays had lost the witness before the partition, the arbiter is
-the P-VOL's array. An array never takes over merely because of its own view of the witness.
+While an active/active pair is in PAIR, its epoch names an *arbiter* on which both arrays have agreed in advance.
+Normally the arbiter is a write-once register at the witness: the first array to store its serial number there
+(compare-and-set) takes over, and the other array fences itself. If both arrays had lost the witness before the
+partition, the arbiter is the P-VOL's array. An array never takes over merely because of its own view of the witness.
 
 Each register has a unique name and serves one partition. After the resync, the arrays agree on a new register. A late,
 repeated or lost operation at the witness therefore cannot affect a later tiebreak.
@@ -63,7 +63,7 @@ def registers_to_win(record: PairRecord, serial: str) -> tuple[str, ...] | None:
 
 
 def takeover_logs(record: PairRecord) -> tuple[str, ...]:
-    """Return the names under which the arrays of a stretched pair record forced operations at the witness.
+    """Return the names under which the arrays of an active/active pair record forced operations at the witness.
 
     Each is an arbiter or, for an epoch without one, is derived from the epoch number. The peer's record has at least
     one of these names too, because an epoch that an array commits alone inherits them as its ``arbiter``.
@@ -74,12 +74,12 @@ def takeover_logs(record: PairRecord) -> tuple[str, ...]:
 
 
 def make_forced_epoch(
-    record: PairRecord, value: PairEpoch, number: int, serials: tuple[str, str], *, stretched: bool
+    record: PairRecord, value: PairEpoch, number: int, serials: tuple[str, str], *, active_active: bool
 ) -> PairEpoch:
     """Return the epoch ``value``, renumbered to ``number``, for a takeover or delete that is forced without the peer.
 
-    ``serials`` is (this array, peer). If the local volume of a stretched pair keeps serving the pair's hosts, the epoch
-    is marked for publication at the witness.
+    ``serials`` is (this array, peer). If the local volume of an active/active pair keeps serving the pair's hosts, the
+    epoch is marked for publication at the witness.
 
     A delete leaves the WWID to the peer if the peer may have won a tiebreak that this array has not decided yet, or may
     have committed a handover that is in doubt here.
@@ -92,7 +92,7 @@ def make_forced_epoch(
         is_handing_over = record.prepared is not None and is_handover(record.committed, record.prepared)
         if is_handing_over or (is_failover_ready(record) and registers_to_win(record, serial) != ()):
             return replace(value, wwid_holder=peer_serial)
-    return replace(value, is_forced=True, arbiter=" ".join(takeover_logs(record))) if stretched else value
+    return replace(value, is_forced=True, arbiter=" ".join(takeover_logs(record))) if active_active else value
 
 
 def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, number: int) -> PairEpoch:

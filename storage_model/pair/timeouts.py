@@ -24,10 +24,10 @@ PING_INTERVAL_SECONDS: Final = 1.0
 PEER_TIMEOUT_SECONDS: Final = 3.0
 """Time without any data from the peer after which an array closes the replication link. Also limits the TLS
 handshake."""
-STRETCHED_PING_INTERVAL_SECONDS: Final = 0.5
-"""Idle time after which an array with stretched pairs sends a keepalive on the replication link."""
-STRETCHED_PEER_TIMEOUT_SECONDS: Final = 2.0
-"""Time without any data from the peer after which an array with stretched pairs closes the link and starts a failover.
+ACTIVE_ACTIVE_PING_INTERVAL_SECONDS: Final = 0.5
+"""Idle time after which an array with active/active pairs sends a keepalive on the replication link."""
+ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS: Final = 2.0
+"""Time without data from the peer after which an array with active/active pairs closes the link and fails over.
 Host I/O waits during this time."""
 LINK_CONNECT_TIMEOUT_SECONDS: Final = 3.0
 """Time limit for one attempt to connect to the peer."""
@@ -48,10 +48,12 @@ GENERATION_INTERVAL_SECONDS: Final = 0.25
 undetected if it rolls the array back by less than this."""
 
 assert 2 * PING_INTERVAL_SECONDS < PEER_TIMEOUT_SECONDS, "one late keepalive must not close the link"
-assert PING_INTERVAL_SECONDS < STRETCHED_PEER_TIMEOUT_SECONDS, (
+assert PING_INTERVAL_SECONDS < ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS, (
     "one array gets its first active/active volume before the other"
 )
-assert 2 * STRETCHED_PING_INTERVAL_SECONDS < STRETCHED_PEER_TIMEOUT_SECONDS, "one late keepalive must not fail over"
+assert 2 * ACTIVE_ACTIVE_PING_INTERVAL_SECONDS < ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS, (
+    "one late keepalive must not fail over"
+)
 
 # Pair state changes
 
@@ -61,7 +63,7 @@ after the command has failed. It allows for a slow fsync; keep the shim's ``--de
 FORWARD_MARGIN_SECONDS: Final = 0.3
 """Additional time that a pair operation waits if it was forwarded to the peer, so that the peer times out first."""
 PLANNED_DRAIN_SECONDS: Final = 0.5
-"""Time for which a planned swap of a stretched pair waits at each array for the host commands in flight. A command that
+"""Time that a planned active/active swap waits at each array for the host commands in flight. A command that
 takes longer may fail with NOT READY, ALUA transition (2/04/0A)."""
 PLANNED_HOLD_SECONDS: Final = 3.0
 """Maximum time for which that swap holds new host commands."""
@@ -86,7 +88,7 @@ UNREADABLE_MAX_BACKOFF_SECONDS: Final = 30.0
 assert COMMIT_TIMEOUT_SECONDS + FORWARD_MARGIN_SECONDS < PLANNED_HOLD_SECONDS, "the hold must outlast a timely commit"
 assert PLANNED_HOLD_SECONDS < HOST_PATH_TIMEOUT_SECONDS, "a held write must start before its host retries it"
 
-# Heartbeats and read leases (stretched pairs)
+# Heartbeats and read leases (active/active pairs)
 
 HEARTBEAT_INTERVAL_SECONDS: Final = 0.5
 """Interval between heartbeats to the peer, and the length of one tick."""
@@ -105,7 +107,7 @@ assert 2 * HEARTBEAT_INTERVAL_SECONDS < LEASE_SECONDS, "renewing a lease takes u
 assert 2 * HEARTBEAT_INTERVAL_SECONDS < MAX_FORWARD_AGE_SECONDS, "a command's age is measured from an earlier heartbeat"
 assert MAX_FORWARD_AGE_SECONDS < HOST_PATH_TIMEOUT_SECONDS, "a forwarded write must expire before its host retries it"
 
-# Witness (stretched pairs)
+# Witness (active/active pairs)
 
 WITNESS_RESOLVE_TIMEOUT_SECONDS: Final = 6.0
 """Time that the first connection to a witness endpoint waits for its host name to be resolved. A later result is still
@@ -152,7 +154,7 @@ assert WITNESS_POLL_INTERVAL_SECONDS + HEARTBEAT_INTERVAL_SECONDS < ARBITER_MAX_
     "the peer must have time to reach the witness and to report that"
 )
 
-# Tiebreak (stretched pairs)
+# Tiebreak (active/active pairs)
 
 LINK_FLAP_SECONDS: Final = 0.4
 """Time that an array waits after a link loss before it starts the tiebreak, so that a link flap causes no failover."""
@@ -163,14 +165,14 @@ HANDSHAKE_TIMEOUT_SECONDS: Final = 5.0
 because the peer's configuration lacks the pair."""
 P_VOL_HEAD_START_SECONDS: Final = 0.9
 """Additional time that the S-VOL's array waits before the tiebreak, so that the P-VOL's array wins if both are up.
-If a stretched quorum disk has an owner, the owner's array gets this head start."""
+If an active/active quorum disk has an owner, the owner's array gets this head start."""
 RESTART_LINK_DELAY_SECONDS: Final = LINK_FLAP_SECONDS + P_VOL_HEAD_START_SECONDS
 """Time for which an array keeps the link down after a crash if it has a P-VOL whose arbiter is the witness, so that the
 peer takes over. Otherwise an array that crashes repeatedly could keep the P-VOL and leave the peer's replica stale."""
 TIEBREAK_RETRY_SECONDS: Final = 0.1
 """Interval between attempts to finish the tiebreak, at the witness or with the reconnected peer."""
 IDLE_FLUSH_SECONDS: Final = 1.0
-"""Time without writes after which an array flushes a stretched volume, at the latest after twice this time. An array
+"""Time without writes after which an active/active volume is flushed, at the latest after twice this time. An array
 that loses power can take over afterwards only if it had no unflushed writes."""
 
 assert LINK_RECONNECT_BACKOFF_SECONDS[0] < LINK_FLAP_SECONDS, "a link flap must allow for one reconnection attempt"
@@ -181,7 +183,7 @@ assert RESTART_LINK_DELAY_SECONDS + LINK_RECONNECT_BACKOFF_SECONDS[-1] < STARTUP
 # Host I/O during a failure
 
 MAX_IO_HOLD_SECONDS: Final = 20.0
-"""Maximum time that a host command on a stretched pair waits for the tiebreak. It then fails with NOT READY,
+"""Maximum time that a host command on an active/active pair waits for the tiebreak. It then fails with NOT READY,
 unavailable (2/04/0C), so that multipath software tries the peer, which may have won."""
 RECONNECT_GRACE_SECONDS: Final = 20.0
 """Time after a link loss during which writes that the fence level blocks fail with NOT READY, ALUA transition
@@ -199,11 +201,11 @@ assert (
 PEER_REQUEST_STALL_SECONDS: Final = 8.0
 """Time that a request from the peer, such as a replicated write, may wait for the local disk. After that its pair is
 suspended; the link and the other pairs are unaffected."""
-STRETCHED_PEER_REQUEST_STALL_SECONDS: Final = 5.0
-"""Time that a request from the peer may wait for the local disk if the pair is stretched or has fence level ``never``.
+ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS: Final = 5.0
+"""Time that the peer's request may wait for the local disk if the pair is active/active or has fence level ``never``.
 A flush keeps the longer limit of other pairs, because a slow but healthy disk may need it."""
 DISK_IO_TIMEOUT_TICKS: Final = 12
-"""Time after which the disk watchdog treats a pending read or write on a stretched pair as stalled. The replica is then
+"""Time after which the disk watchdog treats pending I/O on an active/active pair as stalled. The replica is then
 marked as failed, and the peer's replica serves the hosts."""
 DISK_FLUSH_TIMEOUT_TICKS: Final = 24
 """Time after which the disk watchdog treats a pending flush as stalled. A slow but healthy disk may flush for 10 s, and
@@ -227,14 +229,14 @@ FAILED_DISK_DELAY_SECONDS: Final = 5.0
 """Additional time that an array waits before the tiebreak if its disk has failed, so that a live peer wins."""
 
 assert PEER_REQUEST_STALL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, "a stalled disk must fail its pair, not the link"
-assert STRETCHED_PEER_REQUEST_STALL_SECONDS <= PEER_REQUEST_STALL_SECONDS, "the link checks the shorter limit first"
-assert STRETCHED_PEER_REQUEST_STALL_SECONDS < DISK_IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS, (
+assert ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS <= PEER_REQUEST_STALL_SECONDS, "the link checks the shorter limit first"
+assert ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS < DISK_IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS, (
     "if both disks are slow, the secondary must fail first, so that the primary stays where it is"
 )
 assert STATE_SAVE_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, (
     "an array with a stalled state directory must isolate itself before the link times out and reconnects"
 )
-assert STRETCHED_PEER_TIMEOUT_SECONDS + LEASE_GRANT_SECONDS < FAILED_DISK_DELAY_SECONDS, (
+assert ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS + LEASE_GRANT_SECONDS < FAILED_DISK_DELAY_SECONDS, (
     "the peer must have time to detect the link loss and to win"
 )
 
@@ -244,11 +246,11 @@ RESYNC_RETRY_SECONDS: Final = 1.0
 """Delay before an automatic resync is retried after a transient refusal, for example while a volume is being flushed or
 another pair operation is in progress."""
 MAX_RESYNC_ATTEMPTS: Final = 30
-"""Number of transient refusals after which an automatic resync is abandoned until the arrays next connect. Stretched
+"""Number of transient refusals after which an automatic resync is abandoned until the arrays next connect. ActiveActive
 pairs continue to retry, with exponential backoff."""
 RESYNC_MIN_BACKOFF_SECONDS: Final = 2.0
 """Delay before the second of several automatic resyncs in quick succession; the first starts at once. It doubles with
-each attempt. Also the interval between test writes to the peer's disk, and between checks for stretched pairs that
+each attempt. Also the interval between test writes to the peer's disk, and between checks for active/active pairs that
 remain suspended."""
 RESYNC_RECONNECT_BACKOFF_SECONDS: Final = 10.0
 """Maximum delay before an automatic resync after a reconnection. A flapping link must stay up this long."""

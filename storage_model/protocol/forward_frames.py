@@ -1,4 +1,4 @@
-"""Payloads of the frames that forward a stretched pair's host commands and confirm its reads.
+"""Payloads of the frames that forward an active/active pair's host commands and confirm its reads.
 
 Sizes are in bytes. FORWARD: CDB (16), version of the sender's reservation state (8), Data-Out. Its answer: SCSI status
 (1), sense data length (1), transfer length implied by the CDB (4), sense data, Data-In. The status is TASK ABORTED

@@ -20,13 +20,13 @@ VERSIONS = (7,)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
 MAX_HELLO_LENGTH = 2 << 20
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
-STRETCHED_FEATURE = "stretched"
-"""Required feature: support for the frames of stretched pairs."""
+ACTIVE_ACTIVE_FEATURE = "active_active"
+"""Required feature: support for the frames of active/active pairs."""
 PROBE_FEATURE = "probe"
 """Required feature: the connection only tests the settings. It is closed after the handshake, and replaces no other."""
 ANY_BLANK_ARRAY = ""
 """The expected identity of a peer that is being replaced: any array that has no pair records is accepted."""
-FEATURES = frozenset({STRETCHED_FEATURE, PROBE_FEATURE})
+FEATURES = frozenset({ACTIVE_ACTIVE_FEATURE, PROBE_FEATURE})
 _MAX_LISTED_VERSIONS = 8
 _ReleaseName = Annotated[str, Meta(pattern=r"\A[!-~]{0,80}\Z")]
 
@@ -36,7 +36,7 @@ class AdvertisedPair(Message, omit_defaults=True, frozen=True):
 
     ``ldev`` is the sender's number for its volume, and ``volume_id`` is that volume's own identity, outside the pair.
     The other fields are its configuration. ``group`` is the consistency group's name, and ``fence`` the fence
-    level. ``stretched`` means active/active: hosts write at both arrays. ``leased`` means that reads are served under a
+    level. ``active_active`` means that hosts write at both arrays. ``leased`` means that reads are served under a
     lease, without confirmation from the peer. ``physical`` is the physical block length in bytes, or 0 if it equals
     ``block_length``. ``old_group`` is the group that has the pair, if its change to ``group`` is not complete.
     """
@@ -49,7 +49,7 @@ class AdvertisedPair(Message, omit_defaults=True, frozen=True):
     group: str = required("")
     fence: FenceLevel = required(FenceLevel.NEVER)
     volume_id: str = required("")
-    stretched: bool = False
+    active_active: bool = False
     leased: bool = False
     thin: bool = True
     physical: int = 0

@@ -138,7 +138,7 @@ class FrameType(IntEnum):
     UNIT_STATE = 37
     """Notification of the logical unit's parameters at the sender, sent when the replicas connect."""
     FORWARD = 38
-    """A host command other than WRITE, forwarded to the P-VOL's array of a stretched pair, with ``heartbeat_ack`` and
+    """A host command other than WRITE, forwarded to an active/active P-VOL's array, with ``heartbeat_ack`` and
     ``data_in_length``. Payload and answer: ``forward_frames``.
     """
     CONFIRM = 39
@@ -148,7 +148,7 @@ class FrameType(IntEnum):
     ranges that were read. Payload: ``forward_frames``.
     """
     FORWARD_WRITES = 41
-    """A batch of ``write_count`` host writes forwarded by the S-VOL's array of a stretched pair, with
+    """A batch of ``write_count`` host writes forwarded by the S-VOL's array of an active/active pair, with
     ``heartbeat_ack`` and optionally :attr:`WriteFlag.FUA`. Payload and answer: ``forward_frames``.
     """
     FORWARDED = 42

@@ -63,7 +63,7 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "verify": _verify_as_json(status),
         "resync_image": None if status.image is None else _image_as_json(status.image),
         "arbiter": status.arbiter.name.lower().replace("_", "-") if status.arbiter else None,
-        "stretched": status.is_stretched,
+        "active_active": status.is_active_active,
         "protected": status.protection is Protection.PROTECTED,
         "unprotected_reason": None
         if status.protection in (Protection.NONE, Protection.PROTECTED)

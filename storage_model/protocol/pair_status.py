@@ -161,7 +161,7 @@ _STATUS = c.Struct(
     "verify_differing_bytes" / c.Int64ub,
     "verify_busy_bytes" / c.Int64ub,
     "suspended_at" / c.Int64ub,
-    "is_stretched" / c.Flag,
+    "is_active_active" / c.Flag,
     "is_progress_known" / c.Flag,
     "unreadable" / _EXTENTS,
     "mismatches" / _EXTENTS,
@@ -216,7 +216,7 @@ class PairStatus:
     suspended_at: int = 0
     stale_lun_sessions: int = 0
     arbiter: Arbiter = Arbiter.NONE
-    is_stretched: bool = False
+    is_active_active: bool = False
     is_isolated: bool = False
     is_armed_mirror: bool = False
     host_service: HostService = HostService.READ_WRITE
@@ -273,7 +273,7 @@ class PairStatus:
     @property
     def is_won_by_claim(self) -> bool:
         """True for an active/passive quorum disk, whose owner is the host for which a shim's claim has committed."""
-        return StatusFlag.QUORUM in self.flags and not self.is_stretched
+        return StatusFlag.QUORUM in self.flags and not self.is_active_active
 
     @property
     def local_owner(self) -> str:

@@ -122,7 +122,7 @@ class PersistentReservation(Stored, frozen=True):
     """The registrations and the persistent reservation of one logical unit, as an immutable value.
 
     ``holder`` is None if there is no reservation or if its type is all registrants. A ``holder`` without a
-    ``reservation_type`` holds a stretched pair by SCSI-2 RESERVE; there are then no registrations.
+    ``reservation_type`` holds an active/active pair by SCSI-2 RESERVE; there are then no registrations.
 
     ``generation`` is PRGENERATION. ``aptpl`` is True if the state must survive a power loss.
     """
@@ -377,7 +377,7 @@ class PersistentReservation(Stored, frozen=True):
         return ReservationChange(self._next_generation(registrations=registrations, holder=destination, aptpl=aptpl))
 
     def scsi2_reserve(self, nexus: ITNexus) -> ReservationChange | None:
-        """Execute SCSI-2 RESERVE for a stretched pair (SPC-2 7.21). Return None for RESERVATION CONFLICT.
+        """Execute SCSI-2 RESERVE for an active/active pair (SPC-2 7.21). Return None for RESERVATION CONFLICT.
 
         If registrations exist, the command has no effect, and succeeds only for a nexus to which the persistent
         reservation grants access.
@@ -390,7 +390,7 @@ class PersistentReservation(Stored, frozen=True):
         return ReservationChange(replace(self, holder=nexus)) if self.holder in (None, nexus) else None
 
     def scsi2_release(self, nexus: ITNexus) -> ReservationChange | None:
-        """Execute SCSI-2 RELEASE for a stretched pair. It has no effect unless the holder sends it (SPC-2 7.18)."""
+        """Execute SCSI-2 RELEASE for an active/active pair. Only that of the holder has an effect (SPC-2 7.18)."""
         if self.registrations:
             return ReservationChange(self) if self.grants_access(nexus) else None
         return ReservationChange(replace(self, holder=None) if self.holder == nexus else self)

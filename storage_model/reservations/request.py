@@ -36,7 +36,7 @@ _TARGET_PORT_BYTE, _MOVE_TRANSPORT_ID_BYTE, _FIRST_TRANSPORT_ID_BYTE = 18, 24, 2
 
 
 class Scsi2Action(IntEnum):
-    """Pseudo service actions for the SCSI-2 reservations of a stretched pair. SPC-4 does not define these values."""
+    """Pseudo service actions for the SCSI-2 reservations of an active/active pair, which SPC-4 does not define."""
 
     RESERVE = 0x20
     RELEASE = 0x21

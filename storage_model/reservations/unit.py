@@ -52,7 +52,7 @@ class Reservation:
 
     @property
     def scsi2_holder(self) -> ITNexus | None:
-        """The holder of a SCSI-2 reservation, local or replicated for a stretched pair, or None."""
+        """The holder of a SCSI-2 reservation, local or replicated for an active/active pair, or None."""
         return self.holder or self.persistent.scsi2_holder
 
     def exclusion_for(self, nexus: ITNexus) -> Exclusion:

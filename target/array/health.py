@@ -80,7 +80,7 @@ log = logging.getLogger("pairvol.array")
 SAMPLE_SECONDS = 1.0
 SPACE_CHECK_SECONDS = 5.0
 SECOND_LOGIN_SECONDS = 30.0
-"""How long a host may use a stretched volume at only one site before that is reported."""
+"""How long a host may use an active/active volume at only one site before that is reported."""
 ACCESS_CHANGE_SECONDS = 5.0
 """How long after a change of the access rules they are not compared with the peer's."""
 _VOLUMES_PER_SECOND = 256
@@ -459,9 +459,9 @@ class HealthMonitor:
         return scope if backups.isdisjoint((config.name, scope)) else ""
 
     def _add_peer_facts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:
-        """Return ``facts`` with the hosts of the volume and the effect of a restore at the peer, if it is stretched."""
+        """Return ``facts`` with the volume's hosts and the effect of a restore at the peer, if it is active/active."""
         volume = self._volumes.get(facts.name)
-        if volume is None or volume.control is None or not volume.control.replica.identity.is_stretched:
+        if volume is None or volume.control is None or not volume.control.replica.identity.is_active_active:
             return facts
         is_forwarding = volume.control.replica.role is PairRole.S_VOL and facts.service is Service.READ_WRITE
         if is_forwarding and at_peer is not None and at_peer.cause_kind is CauseKind.RESTORE:
@@ -513,7 +513,7 @@ class HealthMonitor:
             EndpointFacts(url, error, self._history.since(("endpoint", url), bool(error), now))
             for url, error in self._remote.witness.endpoint_errors.items()
         )
-        is_needed = any(replica.identity.is_stretched for replica in peer.replicas)
+        is_needed = any(replica.identity.is_active_active for replica in peer.replicas)
         since = self._history.since("witness", peer.is_witness_responding, now)
         return WitnessFacts(is_needed, peer.is_witness_responding, peer.witness_unusable_reason, since, endpoints)
 
@@ -539,7 +539,7 @@ def _count_stale_hosts(unit: LogicalUnit) -> int:
 
 def _get_service(replica: Replica) -> Service:
     service = get_host_service(replica)
-    is_passive = replica.role is PairRole.S_VOL and not replica.identity.is_stretched
+    is_passive = replica.role is PairRole.S_VOL and not replica.identity.is_active_active
     if is_passive and service is not HostService.READ_WRITE:
         return Service.STANDBY
     if replica.is_connected and replica.is_in_doubt and not replica.is_rolled_back:

@@ -232,7 +232,7 @@ def _stored_status(
         pair_name=name,
         group_name=parameters.group,
         volume_name=volume.name,
-        is_stretched=parameters.stretched,
+        is_active_active=parameters.active_active,
         host_service=HostService.OFFLINE,
     )
 

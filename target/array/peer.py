@@ -243,10 +243,10 @@ class Peer:
             "link CA certificate": [each for each in tls.trusted if each not in presented],
         }
 
-    def find_group(self, name: str, is_stretched: bool) -> PairGroup | None:
+    def find_group(self, name: str, is_active_active: bool) -> PairGroup | None:
         """Return the consistency group ``name`` for pairs of one mode, or None if it has no pairs yet."""
         groups = (control.group for control in self.controls.values())
-        return next((each for each in groups if each.name == name and each.is_stretched is is_stretched), None)
+        return next((each for each in groups if each.name == name and each.is_active_active is is_active_active), None)
 
     def add(self, control: PairControl) -> None:
         """Register a pair. A connected peer does not learn of it until :meth:`advertise` is called."""
@@ -268,7 +268,7 @@ class Peer:
         """
         replicas = (replica for replica in self.replicas if replica.group.name in groups)
         changed = {*changed, *(replica.identity.name for replica in replicas if not replica.is_connected)}
-        if any(replica.identity.is_stretched for replica in self.replicas):
+        if any(replica.identity.is_active_active for replica in self.replicas):
             self.first_contact.use_witness()
         self.link.advertise_pairs(changed)
         if self._peer_pairs is not None:
@@ -279,7 +279,7 @@ class Peer:
         return [group for group in self.groups if not group.replicas.keys().isdisjoint(pairs)]
 
     async def enable_failover(self) -> None:
-        """Enable automatic failover for newly added groups of stretched pairs.
+        """Enable automatic failover for newly added groups of active/active pairs.
 
         Call this after adding the pairs and before starting them.
         """
@@ -293,9 +293,11 @@ class Peer:
     async def prepare(self) -> None:
         """Start the hold before the first contact, and bind the link's address. Raises UserError."""
         self._failover.start()
-        is_stretched = any(replica.identity.is_stretched for replica in self.replicas)
+        is_active_active = any(replica.identity.is_active_active for replica in self.replicas)
         self.first_contact.start(
-            knows_peer=self._peer_identity is not None, uses_witness=is_stretched, must_wait=self._config.waits_for_peer
+            knows_peer=self._peer_identity is not None,
+            uses_witness=is_active_active,
+            must_wait=self._config.waits_for_peer,
         )
         await self.link.bind(self._config.listen)
 
@@ -350,7 +352,7 @@ class Peer:
     async def exchange_retirements(self) -> None:
         """Learn of this array's retirement at the witness, and publish those of its peers. Raises VolumeError.
 
-        The polls of the witness do so too, but only an array with stretched pairs runs them.
+        The polls of the witness do so too, but only an array with active/active pairs runs them.
         """
         if self.replacement.retired_peers or not self.link.is_up:
             with suppress(StoreUnreachable):
@@ -552,7 +554,7 @@ class Peer:
         return control is not None and control.pair.s_vol.try_apply_write(frame)
 
     def _is_dispensable(self, ldev: int) -> bool:
-        """Return True if the peer accepts writes without this replica, as in every stretched pair."""
+        """Return True if the peer accepts writes without this replica, as in every active/active pair."""
         control = self._by_ldev.get(ldev)
         return control is not None and control.replica.record.effective_fence is FenceLevel.NEVER
 

@@ -84,7 +84,7 @@ def _make_identity(
         config.quorum,
         pair.fence,
         wwid,
-        pair.is_stretched,
+        pair.is_active_active,
         pair.uses_read_lease,
         config.thin,
         config.physical_block_length or 0,

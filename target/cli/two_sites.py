@@ -20,7 +20,7 @@ from target.configuration.portals import all_portal_groups
 from target.configuration.schema import Origin, parse_address
 from target.testing.faults import UnusedFaultWarning
 from target.testing.http_sites import SiteResources
-from target.testing.sites import ArrayPair, StretchedPair, TwoSites
+from target.testing.sites import ActiveActivePair, ArrayPair, TwoSites
 
 _HONOURED_OPTIONS = (
     "volume portal access discovery login log_level allow_faults fault_control fault_token_file fault_token_env".split()
@@ -66,9 +66,9 @@ def _check_options(options: argparse.Namespace) -> None:
         )
 
 
-def _start_sites(options: argparse.Namespace, directory: Path) -> ArrayPair | StretchedPair:
+def _start_sites(options: argparse.Namespace, directory: Path) -> ArrayPair | ActiveActivePair:
     size = str(parse_volume_option(options.volume[0], 0).size_bytes) if options.volume else None
-    kind = ArrayPair if options.quorum else StretchedPair
+    kind = ArrayPair if options.quorum else ActiveActivePair
     return kind(directory, size=size, access=_parse_access(options), configure=partial(_configure, options))
 
 

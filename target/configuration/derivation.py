@@ -185,7 +185,7 @@ def _derive_pair(name: str, volume: VolumeRecord) -> PairConfig:
         volume=name,
         group=settings.group,
         fence=FenceLevel[settings.fence.upper()],
-        is_stretched=settings.mode is Mode.STRETCHED,
+        is_active_active=settings.mode is Mode.ACTIVE_ACTIVE,
         uses_read_lease=settings.reads == "lease",
     )
 

@@ -33,7 +33,7 @@ class PairParameters(Stored, frozen=True):
     quorum: bool
     group: str
     peer_serial: str
-    stretched: bool = required(False)
+    active_active: bool = required(False)
     provisioning: str = required("thin")
     physical: int = required(512)
 
@@ -59,7 +59,7 @@ def configured_parameters(
         volume.quorum,
         pair.group,
         "" if config.remote_copy is None else config.remote_copy.peer_serial,
-        pair.is_stretched,
+        pair.is_active_active,
         "thin" if volume.thin else "full",
         volume.physical_block_length or volume.block_length,
     )

@@ -48,7 +48,9 @@ class PairConfig(Table, frozen=True, kw_only=True):
     not fence hosts."""
     copy_rate: Annotated[int | None, COPY_RATE] = None
     """The size per second of this pair's copies, or `"unlimited"`. Default: the array's limit."""
-    is_stretched: Annotated[bool, ALWAYS_SHOWN, RecordedAs("stretched")] = field(name="active_active", default=False)
+    is_active_active: Annotated[bool, ALWAYS_SHOWN, RecordedAs("active_active")] = field(
+        name="active_active", default=False
+    )
     """Whether the pair is [active/active](active-active.md). It must be the same for all pairs of a group, and requires
     fence level `"never"`."""
     uses_read_lease: Annotated[bool, _READS] = field(name="reads", default=False)
@@ -63,9 +65,9 @@ class PairConfig(Table, frozen=True, kw_only=True):
         return {"group": values.get("name")}
 
     def check(self) -> None:
-        if self.uses_read_lease and not self.is_stretched:
+        if self.uses_read_lease and not self.is_active_active:
             raise UserError(f"{self.origin.label('reads')} = 'lease' requires active_active = true")
-        if self.is_stretched and self.fence is not FenceLevel.NEVER:
+        if self.is_active_active and self.fence is not FenceLevel.NEVER:
             fence = self.fence.name.lower()
             raise UserError(
                 f"{self.origin.label('active_active')} = true is not possible with fence = {fence!r}", fix="omit fence"
@@ -76,7 +78,7 @@ def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:
     """Return the mode and the group of a volume, which has ``pair``."""
     if pair is None:
         return Member(volume.name, volume.lun, group=volume.group or "")
-    mode = Mode.STRETCHED if pair.is_stretched else Mode.REPLICATED
+    mode = Mode.ACTIVE_ACTIVE if pair.is_active_active else Mode.REPLICATED
     return Member(volume.name, volume.lun, mode, pair.group, pair.name)
 
 
@@ -99,7 +101,7 @@ def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) ->
             raise UserError(problem, fix="move the key to its [[pairs]] section")
         members = groups[pair.group]
         members.append(pair)
-        if pair.is_stretched is not members[0].is_stretched:
+        if pair.is_active_active is not members[0].is_active_active:
             raise UserError(
                 f"{pair.origin.label('active_active')} must be the same for all pairs of group {pair.group}"
             )

@@ -80,8 +80,8 @@ class PairChanges:
 
 def pair_changes(old: ArrayConfig, new: ArrayConfig) -> PairChanges:
     """Compare the pairs of two configurations, ignoring the keys that change without detaching a pair."""
-    before = {(pair.name, pair.volume, pair.is_stretched) for pair in old.pairs}
-    after = {(pair.name, pair.volume, pair.is_stretched) for pair in new.pairs}
+    before = {(pair.name, pair.volume, pair.is_active_active) for pair in old.pairs}
+    after = {(pair.name, pair.volume, pair.is_active_active) for pair in new.pairs}
     names = {name for name, _, _ in before ^ after}
     added, removed = (tuple(pair for pair in config.pairs if pair.name in names) for config in (new, old))
     return PairChanges(added, removed)

@@ -62,7 +62,7 @@ class CommandLog:
 
 
 def describe_command(name: str, arguments: JsonObject) -> str:
-    """Return a management command with the arguments that cannot be secret: ``volume add db (size 1G, stretched)``."""
+    """Return a command with the arguments that cannot be secret: ``volume add db (size 1G, active/active)``."""
     subject, options = arguments.get("name"), []
     for key, value in arguments.items():
         items = value if isinstance(value, list) else [value]

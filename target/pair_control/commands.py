@@ -386,7 +386,7 @@ def _list_pending(units: Sequence[PairUnit], state: WaitState) -> list[PairUnit]
     for status in (unit.status for unit in pending):
         if status.role is PairRole.SMPL:
             raise UserError(f"{status.volume_name} is not replicated", fix="see pairvol health")
-        if state == "protected" and not status.is_stretched:
+        if state == "protected" and not status.is_active_active:
             raise UserError(
                 f"{status.volume_name} is not active/active, so it never becomes protected", fix="wait for in-sync"
             )

@@ -98,7 +98,7 @@ def plan_new_owner(status: PairStatus, owner: ITNexus) -> Plan:
 
 def _plan_swap(status: PairStatus, new_p_vol: _Replica, old_p_vol: _Replica) -> Plan:
     action = f"make {new_p_vol.site} the primary site of {status.pair_name}"
-    if not status.is_stretched and (hosts := _list_exclusive_hosts(old_p_vol, new_p_vol)):
+    if not status.is_active_active and (hosts := _list_exclusive_hosts(old_p_vol, new_p_vol)):
         action += f", where {list_names(hosts)} must log in to write"
     return Plan((action,))
 

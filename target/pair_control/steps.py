@@ -60,7 +60,7 @@ def check_can_become_writable(units: list[PairUnit], option: str) -> None:
         if status.is_won_by_claim:
             problem = f"{option} does not apply to the quorum disk {name}, which only its owner may write"
             raise UserError(problem, fix="omit the option, or split only the other volumes")
-        if status.is_stretched:
+        if status.is_active_active:
             problem = f"{option} does not apply to the active/active volume {name}, whose secondary forwards writes"
             raise UserError(problem, fix="omit the option; for a writable copy, export a snapshot")
         is_read_only = status.state is PairState.PSUS and StatusFlag.S_VOL_WRITABLE not in status.flags
@@ -171,7 +171,7 @@ async def plan_takeovers(
 
 
 def _moves_with_group(status: PairStatus) -> bool:
-    return status.is_stretched or (status.image is not None and status.image.state.is_restore_due)
+    return status.is_active_active or (status.image is not None and status.image.state.is_restore_due)
 
 
 def _can_swap_alone(status: PairStatus) -> bool:

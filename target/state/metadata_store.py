@@ -77,7 +77,7 @@ CREATE TABLE IF NOT EXISTS retired_peer (identity TEXT NOT NULL) STRICT;
 CREATE TABLE IF NOT EXISTS witness_generation (generation INTEGER NOT NULL) STRICT;
 -- The URLs of the witness that the peer is known to use too, separated by spaces; empty while it is being replaced.
 CREATE TABLE IF NOT EXISTS witness_endpoints (urls TEXT NOT NULL) STRICT;
--- The kernel's boot ID while an array with stretched pairs runs. A clean shutdown deletes it.
+-- The kernel's boot ID while an array with active/active pairs runs. A clean shutdown deletes it.
 CREATE TABLE IF NOT EXISTS running (boot TEXT NOT NULL) STRICT;
 -- An unfinished SANITIZE or FORMAT UNIT, as JSON.
 CREATE TABLE IF NOT EXISTS operation (volume_id TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;

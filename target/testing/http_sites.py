@@ -14,7 +14,7 @@ from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_seconds
 from target.array.fault_control.http_control import ArrayResources, Handler, describe_routes, read_text
 from target.testing.site import Site
-from target.testing.sites import WAIT_SECONDS, ArrayPair, StretchedPair
+from target.testing.sites import WAIT_SECONDS, ActiveActivePair, ArrayPair
 
 _T = TypeVar("_T")
 _POLL_SECONDS = 0.01
@@ -24,7 +24,7 @@ _FOR_UNPAIRED_ARRAYS = ("/power-cut", "/snapshots")
 class SiteResources:
     """The request handlers. The blocking methods of ``pair`` run in one thread, so that none sees half a restart."""
 
-    def __init__(self, pair: ArrayPair | StretchedPair) -> None:
+    def __init__(self, pair: ArrayPair | ActiveActivePair) -> None:
         self._pair = pair
         self._thread = ThreadPoolExecutor(1, "pairvol-sites")
 

@@ -208,7 +208,7 @@ class ArrayPair(TwoSites):
         self.wait_until(lambda: all(map(_is_suspended, self._list_statuses())), what="the pairs to be suspended")
 
 
-class StretchedPair(TwoSites):
+class ActiveActivePair(TwoSites):
     """Two sites that serve one 64 MiB volume active/active at LUN 0, and their ``witness`` (a :class:`Witness`).
 
     The pair starts in state PAIR and protected: if either site is lost, the other takes over. The P-VOL is at ``a``,
@@ -246,7 +246,7 @@ class StretchedPair(TwoSites):
         return WitnessSettings((self.witness.url,))
 
     def _add_volumes(self, size: str | None) -> None:
-        adding = self.a.submit(VOLUME_ADD, VolumeAddRequest("data", size or "64MiB", Mode.STRETCHED))
+        adding = self.a.submit(VOLUME_ADD, VolumeAddRequest("data", size or "64MiB", Mode.ACTIVE_ACTIVE))
         self.wait_until(lambda: adding.done() or self._advance_enrolment(), what="both arrays to enrol at the witness")
         adding.result()
         self.wait_until_protected()
@@ -297,6 +297,6 @@ def _describe_pair(status: PairStatus) -> str:
         f"link {'up' if _is_linked(status) else 'down'}",
         f"host I/O {status.host_service.name.lower().replace('_', '-')}",
     ]
-    if status.is_stretched:
+    if status.is_active_active:
         facts.append(status.protection.describe(status.sites.peer))
     return f"pair {status.pair_name} ({', '.join(facts)})"

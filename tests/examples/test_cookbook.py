@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from pairvol.testing import (
+    ActiveActivePair,
     ArrayFactory,
     ArrayPair,
     CommandTimeout,
@@ -24,7 +25,6 @@ from pairvol.testing import (
     ScsiStatus,
     SessionError,
     SessionLost,
-    StretchedPair,
     TaskFunction,
     TaskFunctionResponse,
 )
@@ -310,24 +310,24 @@ def test_repeated_login_key_is_reported_although_the_login_succeeds(iscsi_array:
     assert (violation.rule, violation.level, violation.section) == ("key-repeated", "MUST", "RFC 7143 §6.3")
 
 
-def test_second_site_takes_over(stretched_pair: StretchedPair) -> None:
-    assert write(stretched_pair.a.device()).is_good
-    stretched_pair.a.kill()
-    survivor = stretched_pair.wait_for_failover()
+def test_second_site_takes_over(active_active_pair: ActiveActivePair) -> None:
+    assert write(active_active_pair.a.device()).is_good
+    active_active_pair.a.kill()
+    survivor = active_active_pair.wait_for_failover()
     assert read(survivor.device()).data == BLOCK
 
 
-def test_loser_of_a_link_cut_rejects_io(stretched_pair: StretchedPair) -> None:
-    stretched_pair.link.cut()
-    assert stretched_pair.wait_for_failover() is stretched_pair.a
-    sense = read(stretched_pair.b.device()).sense
+def test_loser_of_a_link_cut_rejects_io(active_active_pair: ActiveActivePair) -> None:
+    active_active_pair.link.cut()
+    assert active_active_pair.wait_for_failover() is active_active_pair.a
+    sense = read(active_active_pair.b.device()).sense
     assert sense is not None and sense.key == 2  # NOT READY
 
 
-def test_fault_affects_the_paths_to_one_site(stretched_pair: StretchedPair) -> None:
-    stretched_pair.b.fail(on="write")
-    assert write(stretched_pair.a.device()).is_good  # also replicated to b
-    assert write(stretched_pair.b.device()).sense == "3/0C/00"
+def test_fault_affects_the_paths_to_one_site(active_active_pair: ActiveActivePair) -> None:
+    active_active_pair.b.fail(on="write")
+    assert write(active_active_pair.a.device()).is_good  # also replicated to b
+    assert write(active_active_pair.b.device()).sense == "3/0C/00"
 
 
 # The quorum disk. Connect your own hosts to ``array_pair.shim_urls``, one at each site.

@@ -277,14 +277,16 @@ def _resync(name: str, line: str, effect: Effect, *sites: str) -> Invocation:
 
 
 _backup = partial(Invocation, kinds=MANAGED, needed_in=("healthy", "vault-slow", "vault-restored"))
-_at_vault = partial(_backup, scope=Scope.HERE, kinds=frozenset({Kind.STRETCHED}), sites=("berlin",), is_at_vault=True)
+_at_vault = partial(
+    _backup, scope=Scope.HERE, kinds=frozenset({Kind.ACTIVE_ACTIVE}), sites=("berlin",), is_at_vault=True
+)
 _SCHEDULE = f"snapshot schedule db --every {RARELY} --keep 2"
 _READABLE_VAULT = ("healthy", "vault-slow", "vault-restored", "vault-full")
 _NODE = "iqn.2026-11.org.example:node"
 _MIRRORING = ("suspended", "resyncing", "joining")
 _TRANSFERRING = ("vault-full", "vault-slow", "vault-hung", "vault-restored")
 _PASSIVE = frozenset({Kind.REPLICATED})
-_ONE_KIND = frozenset({Kind.STRETCHED})
+_ONE_KIND = frozenset({Kind.ACTIVE_ACTIVE})
 """For commands whose behaviour does not depend on the kind of a volume."""
 
 INVOCATIONS = [

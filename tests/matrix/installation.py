@@ -1,6 +1,6 @@
 """The two sites of one cell, and the expectations of their hosts and their operator.
 
-Commands act on the volume ``db``. The stretched volume ``other`` is the bystander, which must not notice them. The
+Commands act on the volume ``db``. The active/active volume ``other`` is the bystander, which must not notice them. The
 arrays are reached only as users reach them: by command lines, iSCSI and files.
 """
 
@@ -56,10 +56,10 @@ class Violation(Exception):
 class Kind(StrEnum):
     """The kind of the volume ``db``. An encrypted volume is hand-written and unpaired, and a quorum disk is armed."""
 
-    STRETCHED = "stretched"
+    ACTIVE_ACTIVE = "active_active"
     REPLICATED = "replicated"
     QUORUM = "quorum"
-    STRETCHED_QUORUM = "stretched-quorum"
+    ACTIVE_ACTIVE_QUORUM = "active-active-quorum"
     LOCAL = "local"
     ENCRYPTED = "encrypted"
 
@@ -69,10 +69,10 @@ class Kind(StrEnum):
         if self not in PAIRED:
             return ""
         mode = "--active-active" if self in ACTIVE_ACTIVE else "--active-passive"
-        return f"{mode} --quorum" if self in (Kind.QUORUM, Kind.STRETCHED_QUORUM) else mode
+        return f"{mode} --quorum" if self in (Kind.QUORUM, Kind.ACTIVE_ACTIVE_QUORUM) else mode
 
 
-ACTIVE_ACTIVE = frozenset({Kind.STRETCHED, Kind.STRETCHED_QUORUM})
+ACTIVE_ACTIVE = frozenset({Kind.ACTIVE_ACTIVE, Kind.ACTIVE_ACTIVE_QUORUM})
 PAIRED = ACTIVE_ACTIVE | {Kind.REPLICATED, Kind.QUORUM}
 MANAGED = PAIRED | {Kind.LOCAL}
 

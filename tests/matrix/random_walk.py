@@ -246,7 +246,7 @@ class _Walk:
 async def run_walk(directory: Path, seed: int, seconds: float) -> tuple[Counter[str], list[tuple[Property, str]]]:
     """Run until ``seconds`` have passed or a property is violated. Return the counts of events, and the violations."""
     async with contextlib.AsyncExitStack() as cleanup:
-        installation = Installation(directory, Kind.STRETCHED, "berlin", cleanup)
+        installation = Installation(directory, Kind.ACTIVE_ACTIVE, "berlin", cleanup)
         walk = _Walk(installation, seed)
         try:
             await walk.run(seconds)

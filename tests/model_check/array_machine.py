@@ -76,7 +76,7 @@ class DiskImage:
     witness_mark: int = 0
     """The persisted witness generation."""
     reservations: tuple[str, ...] = ()
-    """The encoded reservation record of a stretched quorum volume: the committed update, then any prepared one."""
+    """The encoded reservation record of an active/active quorum volume: the committed update, then any prepared one."""
     settings: PairSettings | None = None
     """The configuration of the first pair, if an operator has changed it."""
 
@@ -147,7 +147,7 @@ class View(NamedTuple):
     """The I_T nexuses that have writes in flight."""
     logins: tuple[tuple[int, int], ...]
     """(host, number of its latest login) for each host."""
-    stretched: "StretchedView | None" = None
+    active_active: "ActiveActiveView | None" = None
     arming: "ArmingView | None" = None
 
 
@@ -159,8 +159,8 @@ class ArmingView(NamedTuple):
     is_owner_logged_out: bool
 
 
-class StretchedView(NamedTuple):
-    """The additional state that the model checker inspects for a stretched pair."""
+class ActiveActiveView(NamedTuple):
+    """The additional state that the model checker inspects for an active/active pair."""
 
     whole: bool
     """Whether the pair is connected and failover-ready, with the witness as arbiter."""
@@ -244,9 +244,9 @@ class _Member:
         )
         self.replica = self.control.replica
         # To keep the state space small, the model has no unit attentions from the pair, and no grace period. It
-        # replicates mode pages and resets only for stretched pairs.
+        # replicates mode pages and resets only for active/active pairs.
         self.replica.hooks, self.replica.peer.grace_seconds = ReplicaHooks(), 0.0
-        if not identity.is_stretched:
+        if not identity.is_active_active:
             vars(self.control.lu_sync).update(on_connected=_do_nothing, replicate=_await_nothing)
         if not array.has_challenges:
             vars(self.control.quorum_owner.arming).update(
@@ -344,11 +344,11 @@ class ArrayMachine:
             self.members[name] = _Member(lun, self.identity(name, lun, fence), each, self, self._assembly)
             units[lun] = self.members[name].unit
 
-    def _get_group(self, name: str, is_stretched: bool) -> PairGroup:
+    def _get_group(self, name: str, is_active_active: bool) -> PairGroup:
         for group in self.groups:
-            if group.name == name and group.is_stretched is is_stretched:
+            if group.name == name and group.is_active_active is is_active_active:
                 return group
-        group = self._assembly.create_group(name, is_stretched)
+        group = self._assembly.create_group(name, is_active_active)
         self.groups.append(group)
         group.replicas.images = None
         group.auto_resync.backoff = NoBackoff(self.pass_time)
@@ -365,7 +365,7 @@ class ArrayMachine:
         await asyncio.sleep(0)
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
-        """Return no reservations. Only stretched quorum volumes have any."""
+        """Return no reservations. Only active/active quorum volumes have any."""
         return ReservationRecord()
 
     async def save_pair_reservation(self, name: str, record: ReservationRecord) -> None:
@@ -444,7 +444,7 @@ class ArrayMachine:
                 member.replica.identity.is_quorum,
                 member.replica.identity.group,
                 member.replica.identity.fence,
-                stretched=member.replica.identity.is_stretched,
+                active_active=member.replica.identity.is_active_active,
                 leased=member.replica.identity.uses_leases,
             )
             for name, member in self.members.items()
@@ -550,7 +550,7 @@ class ArrayMachine:
         while self.handshake is not None:
             await asyncio.shield(self.handshake)
         member = next((each for each in self.members.values() if ldev(each.unit.lun, self.site) == frame.pair), None)
-        if member is None:  # as in ``Peer``: a stretched pair may not have finished its handshake yet
+        if member is None:  # as in ``Peer``: an active/active pair may not have finished its handshake yet
             self.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.NO_SUCH_PAIR))
             return
         try:

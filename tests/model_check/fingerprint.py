@@ -31,7 +31,7 @@ from types import (
 from typing import Any, cast
 
 _OPAQUE = frozenset(
-    "SteppedLoop Logger LogicalUnit DeviceServer ArrayMachine StretchedArray MarkedArray HostMachine Context "
+    "SteppedLoop Logger LogicalUnit DeviceServer ArrayMachine ActiveActiveArray MarkedArray HostMachine Context "
     "ArmingArray OperatedArray ReconfiguredArray TimerHandle".split()
 )
 """Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""

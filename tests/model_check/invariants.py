@@ -27,9 +27,9 @@ CHECKED = {
     "A4": "arming needs equal replicas, and splits no data volume",
     "A5": "the owner can renew and write until another host wins",
     "A6": "a disk that has armed itself keeps mirroring, so I4 holds for its writes",
-    "S1": "at most one array of a stretched pair is standalone",
-    "S2": "reads and writes of a stretched pair are linearizable",
-    "S3": "after a single fault, one array of a stretched pair takes over",
+    "S1": "at most one array of an active/active pair is standalone",
+    "S2": "reads and writes of an active/active pair are linearizable",
+    "S3": "after a single fault, one array of an active/active pair takes over",
     "S4": "once faults stop, mirroring resumes, the replicas are equal and no command is left waiting",
     "S5": "a host that got GOOD remains the only owner, unless its array fails or it does not renew after a reset",
     "S6": "no array is standalone while its peer would serve a read under a lease",
@@ -201,7 +201,7 @@ def _both(a: View, b: View, *, restored: bool) -> str:
             return f"I1: conflicting commits: A {describe_epoch(one.committed)}; B {describe_epoch(other.committed)}"
         for site, mine in enumerate((a, b)):
             value = mine.records[pair].committed
-            alone = mine.stretched is not None and value.state not in MIRRORED_STATES
+            alone = mine.active_active is not None and value.state not in MIRRORED_STATES
             if value.superseded or alone or restored:
                 continue  # committed unilaterally, by a forced takeover or the tiebreak winner
             for record, whose in (((one, other)[site], "its own"), ((one, other)[1 - site], "the other array's")):
@@ -210,7 +210,7 @@ def _both(a: View, b: View, *, restored: bool) -> str:
     for voter, view in ((a, b), (b, a)):
         if _is_torn(voter.image.records, view.image.records):
             return "I9: an array has committed only part of a group proposal"
-    left_behind = any(view.stretched is not None and view.stretched.alone for view in (a, b))
+    left_behind = any(view.active_active is not None and view.active_active.alone for view in (a, b))
     if a.owner is not None and b.owner is not None and not left_behind:  # a fenced array serves no I/O: see S1, S2
         return f"I3: {describe_owner(a.owner)} and {describe_owner(b.owner)} are both valid"
     return ""

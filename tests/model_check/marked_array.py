@@ -1,7 +1,7 @@
-"""An array of a stretched pair that uses witness generations to detect a rollback of the witness or of itself.
+"""An array of an active/active pair that uses witness generations to detect a rollback of the witness or of itself.
 
 A poll of the witness is one atomic input that carries the stored generations. Requests for registers work as in
-``StretchedArray``.
+``ActiveActiveArray``.
 """
 
 from asyncio import Task
@@ -12,8 +12,8 @@ from typing import Any
 from storage_model.protocol.link_frames import Frame
 from storage_model.site_names import SiteNames
 from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
+from tests.model_check.active_active_array import WITNESS, ActiveActiveArray, Kind
 from tests.model_check.array_machine import SERIALS, DiskImage, Output
-from tests.model_check.stretched_array import WITNESS, Kind, StretchedArray
 
 MARK = "/mark/"
 """Substring that identifies the witness keys that hold generations."""
@@ -27,7 +27,7 @@ async def _once(seconds: float) -> None:
     raise _LookedOnce
 
 
-class MarkedArray(StretchedArray):
+class MarkedArray(ActiveActiveArray):
     """An array that also acts as the generation store and the ``KeyValueStore`` of its ``registers``."""
 
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:

@@ -32,10 +32,10 @@ from target.replication.replica.replica_group import ReplicaGroup
 from target.scsi.commands import pair_control
 from target.scsi.peer_commands import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit
+from tests.model_check.active_active_mutants import ACTIVE_ACTIVE
 from tests.model_check.arming_mutants import ARMING
 from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES
-from tests.model_check.stretched_mutants import STRETCHED
 
 _TAKEOVERS, _RACE, _CUT, _CRASH, _RELEASE, _SWAP, _TIMEOUT, _FORGOTTEN, _AGAIN, _WRITES = (
     SCOPES[name] for name in "takeovers race cut failure-crash release swap timeout forgotten again one-write".split()
@@ -319,4 +319,4 @@ _ALL = (
     ),
     Mutant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _committed_pair_by_pair),
 )
-MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STRETCHED)}
+MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *ACTIVE_ACTIVE)}

@@ -1,4 +1,4 @@
-"""An array of a stretched pair or group that operators change or stop, and whose state directory may fail.
+"""An array of an active/active pair or group that operators change or stop, and whose state directory may fail.
 
 One pass of ``ForcedTakeover`` is one atomic input that carries the contents of the witness.
 """
@@ -20,9 +20,9 @@ from target.replication.failover.forced_takeover import ForcedTakeover
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.replica.replica import Replica
 from target.runtime.state_watchdog import StateWatchdog
+from tests.model_check.active_active_array import ActiveActiveArray, Kind
 from tests.model_check.array_machine import DiskImage, Output, View
 from tests.model_check.scope import volume_id
-from tests.model_check.stretched_array import Kind, StretchedArray
 
 WITNESS_ENTRY = -3
 """Value of ``Output.to`` for a register that was set during an exchange. ``data`` is its value."""
@@ -43,7 +43,7 @@ async def _end_pass(seconds: float) -> None:
 class _Snapshot:
     """The registers of the witness at one instant, with immediate replies."""
 
-    def __init__(self, array: StretchedArray, registers: dict[str, str]) -> None:
+    def __init__(self, array: ActiveActiveArray, registers: dict[str, str]) -> None:
         self._array = array
         self._registers = registers
 
@@ -60,7 +60,7 @@ async def _read_nothing(register: str) -> None:
     raise AssertionError("without a clock, the state directory is never slow")
 
 
-class OperatedArray(StretchedArray):
+class OperatedArray(ActiveActiveArray):
     """An array whose volumes have WWIDs, and which exchanges forced operations through the witness."""
 
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
@@ -151,14 +151,14 @@ class OperatedArray(StretchedArray):
 
     def view(self) -> View:
         view, replicas = super().view(), [member.replica for member in self.members.values()]
-        assert view.stretched is not None
-        stretched = view.stretched._replace(
+        assert view.active_active is not None
+        active_active = view.active_active._replace(
             wwids=tuple(replica.wwid for replica in replicas),
             serves=tuple(replica.wwid if _writes_alone(replica) else "" for replica in replicas),
             is_isolated=bool(self.fencing.reason),
             has_stopped=self.stopping is not None and self.stopping.done(),
         )
-        return view._replace(stretched=stretched, losing=view.losing or stretched.is_isolated)
+        return view._replace(active_active=active_active, losing=view.losing or active_active.is_isolated)
 
 
 def _writes_alone(replica: Replica) -> bool:

@@ -1,16 +1,16 @@
-"""The system model and the invariants for stretched pairs and groups that operators change or stop."""
+"""The system model and the invariants for active/active pairs and groups that operators change or stop."""
 
 from collections.abc import Iterator
 from itertools import combinations
 
 from storage_model.pair.states import PairState
+from tests.model_check.active_active_invariants import ActiveActiveChecker
+from tests.model_check.active_active_world import ActiveActiveWorld
 from tests.model_check.array_machine import SERIALS, Output
 from tests.model_check.operated_array import HANG_UP, WITNESS_ENTRY, OperatedArray
 from tests.model_check.outlook import LastingFaults, LivenessChecker
 from tests.model_check.scope import BUDGET_INDEX, volume_id
 from tests.model_check.state import State
-from tests.model_check.stretched_invariants import StretchedChecker
-from tests.model_check.stretched_world import StretchedWorld
 from tests.model_check.world import Event, InvariantViolated
 
 _TAKEOVERS = "takeover", "opening"
@@ -19,8 +19,8 @@ _WWID = volume_id(0, 0)
 """The WWID of the pair that hosts use."""
 
 
-class OperatedWorld(StretchedWorld):
-    """A ``StretchedWorld`` with operators. They use force only at an array whose link is down."""
+class OperatedWorld(ActiveActiveWorld):
+    """A ``ActiveActiveWorld`` with operators. They use force only at an array whose link is down."""
 
     array_type = OperatedArray
 
@@ -40,7 +40,7 @@ class OperatedWorld(StretchedWorld):
 
     def _of_arrays(self, state: State) -> Iterator[Event]:
         for site in (0, 1):
-            if self.stretched_view(state, site).has_stopped:
+            if self.active_active_view(state, site).has_stopped:
                 yield ("exit", site)
         yield from super()._of_arrays(state)
 
@@ -63,7 +63,7 @@ class OperatedWorld(StretchedWorld):
             yield from super()._of_host(state, number)
 
     def _has_wwid(self, state: State, site: int) -> bool:
-        return self.stretched_view(state, site).wwids[0] == _WWID
+        return self.active_active_view(state, site).wwids[0] == _WWID
 
     def _operate(self, state: State, name: str, site: int) -> State:
         if name in _FORCED:
@@ -129,14 +129,14 @@ class _OperatedLiveness(LivenessChecker):
         return agree and (is_served if is_stopped else super()._is_recovered(state))
 
     def _is_serving(self, state: State, site: int) -> bool:
-        return all(self._world.stretched_view(state, site).serves)
+        return all(self._world.active_active_view(state, site).serves)
 
     def check_takeover(self, state: State, lasting: LastingFaults, invariant: str = "S3") -> None:
         """In a scope with several groups, each may continue at another array, because the model claims them apart."""
         if self._world.scope.change is None:
             super().check_takeover(state, lasting, invariant)
         elif (end := self._new_end(state, lasting)) is not None:
-            alive = [self._world.stretched_view(end, site).serves for site in (0, 1) if site != lasting.dead]
+            alive = [self._world.active_active_view(end, site).serves for site in (0, 1) if site != lasting.dead]
             if not all(map(any, zip(*alive, strict=True))):
                 raise InvariantViolated(f"{invariant}: no array takes over one of the pairs: {self._words(end)}")
 
@@ -147,7 +147,7 @@ class _OperatedLiveness(LivenessChecker):
             raise InvariantViolated(f"W2: both arrays keep serving a WWID after a forced command: {self._words(end)}")
 
 
-class OperatedChecker(StretchedChecker):
+class OperatedChecker(ActiveActiveChecker):
     """Invariant checker that adds one history per WWID, and one site per group."""
 
     def __init__(self, world: OperatedWorld) -> None:
@@ -156,7 +156,7 @@ class OperatedChecker(StretchedChecker):
 
     def check_state(self, before: State, after: State) -> None:
         super().check_state(before, after)
-        if not after.beyond.is_warned and _shared_wwid(self._stretched, after):
+        if not after.beyond.is_warned and _shared_wwid(self._active_active, after):
             raise InvariantViolated("W1: both arrays accept writes to one WWID without each other")
         self._check_groups(after)
         self._check_durable(after)
@@ -185,7 +185,7 @@ class OperatedChecker(StretchedChecker):
 
     def _check_planned_stop(self, state: State) -> None:
         for site in (0, 1) if not state.beyond.faults else ():
-            if self._stretched.stretched_view(state, site).has_stopped:
+            if self._active_active.active_active_view(state, site).has_stopped:
                 stopped = self._world.step(state, ("exit", site))
                 self._liveness.check_takeover(stopped, LastingFaults(dead=site, blind=True), "S7")
 
@@ -193,15 +193,15 @@ class OperatedChecker(StretchedChecker):
         if state.beyond.is_warned:
             return
         super()._check_reads(state)
-        possible = self._stretched.histories.values(state.beyond.history)
+        possible = self._active_active.histories.values(state.beyond.history)
         for site in (0, 1):
             view = self._world.view(state, site)
-            if self._stretched.stretched_view(state, site).serves[0] == _WWID and view.content not in possible:
+            if self._active_active.active_active_view(state, site).serves[0] == _WWID and view.content not in possible:
                 raise InvariantViolated(
                     f"W1: array {'AB'[site]} serves the WWID with {view.content}, but reads must be in {possible}"
                 )
 
 
-def _shared_wwid(world: StretchedWorld, state: State) -> bool:
-    a, b = (world.stretched_view(state, site).serves for site in (0, 1))
+def _shared_wwid(world: ActiveActiveWorld, state: State) -> bool:
+    a, b = (world.active_active_view(state, site).serves for site in (0, 1))
     return any(one and one == other for one, other in zip(a, b, strict=True))

@@ -1,6 +1,6 @@
-"""Liveness checks for a stretched pair: from any state, the system must recover once faults stop.
+"""Liveness checks for an active/active pair: from any state, the system must recover once faults stop.
 
-The arrays of a stretched pair are never idle, so no state is terminal. Each checked state is therefore run forward
+The arrays of an active/active pair are never idle, so no state is terminal. Each checked state is therefore run forward
 under one fair schedule. These runs soon reach states whose outcome is already known.
 """
 
@@ -13,7 +13,7 @@ from tests.model_check.wording import describe_record
 from tests.model_check.world import InvariantViolated
 
 if TYPE_CHECKING:
-    from tests.model_check.stretched_world import StretchedWorld
+    from tests.model_check.active_active_world import ActiveActiveWorld
 
 _ROUNDS = 40
 """Maximum number of rounds in which sleeping tasks are woken."""
@@ -34,7 +34,7 @@ class LastingFaults(NamedTuple):
 class LivenessChecker:
     """Liveness checker, with a cache of the states that are known to recover."""
 
-    def __init__(self, world: "StretchedWorld") -> None:
+    def __init__(self, world: "ActiveActiveWorld") -> None:
         self._world = world
         self._known_good: dict[LastingFaults, set[int]] = {}
 
@@ -69,7 +69,7 @@ class LivenessChecker:
             raise InvariantViolated(f"{invariant}: no array takes over: {self._words(end)}")
 
     def _is_serving(self, state: State, site: int) -> bool:
-        return self._world.stretched_view(state, site).alone
+        return self._world.active_active_view(state, site).alone
 
     def _new_end(self, state: State, lasting: LastingFaults) -> State | None:
         """Return the final state, or None if the run reaches a state that is known to recover."""
@@ -92,7 +92,7 @@ class LivenessChecker:
     def _is_recovered(self, state: State) -> bool:
         views = self._world.view(state, 0), self._world.view(state, 1)
         same = views[0].content == views[1].content and not any(view.busy or view.waiting for view in views)
-        return same and all(self._world.stretched_view(state, site).whole for site in (0, 1))
+        return same and all(self._world.active_active_view(state, site).whole for site in (0, 1))
 
     def _words(self, state: State) -> str:
         replicas = []
@@ -114,7 +114,7 @@ class LivenessChecker:
                     while (event := self._next(state, lasting)) is not None:
                         state = world.step(state, event)
                         yield state
-                    if number < world.stretched_view(state, site).ticks:
+                    if number < world.active_active_view(state, site).ticks:
                         state = world.step(state, ("tick", site, number))
                         yield state
             for event in list(world.periodic_events(state, lasting)):

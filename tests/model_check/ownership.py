@@ -1,4 +1,4 @@
-"""Ghost state for invariant S5: the hosts that are entitled to keep a stretched quorum volume."""
+"""Ghost state for invariant S5: the hosts that are entitled to keep an active/active quorum volume."""
 
 from collections.abc import Collection
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""The array and the system model for a stretched pair that an operator moves to another consistency group."""
+"""The array and the system model for an active/active pair that an operator moves to another consistency group."""
 
 from asyncio import Lock
 from collections.abc import Iterator
@@ -12,12 +12,12 @@ from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from target.replication.control.group import PairGroup
 from target.replication.failover.monitor import enable_failover
+from tests.model_check.active_active_array import Kind
 from tests.model_check.array_machine import PAIRS, DiskImage
 from tests.model_check.operated_array import OperatedArray
 from tests.model_check.operated_world import OperatedWorld
 from tests.model_check.scope import BUDGET_INDEX
 from tests.model_check.state import State
-from tests.model_check.stretched_array import Kind
 from tests.model_check.world import Event
 
 

@@ -24,9 +24,9 @@ class Budget:
     releases: int = 0
     writes: int = 0
     reads: int = 0
-    """READs, for stretched pairs only. For other pairs, the readable value is checked in every state."""
+    """READs, for active/active pairs only. For other pairs, the readable value is checked in every state."""
     compares: int = 0
-    """COMPARE AND WRITE commands, for stretched pairs only."""
+    """COMPARE AND WRITE commands, for active/active pairs only."""
     resets: int = 0
     """LOGICAL UNIT RESET by a host."""
     splits: int = 0
@@ -122,10 +122,10 @@ class Scope:
     """Whether automatic resync is enabled. Without it, the behaviour of the suspended pair is explored."""
     grouped: int = 0
     """Number of pairs that form one consistency group. The remaining pairs are independent."""
-    stretched: bool = False
-    """Whether the pair is stretched (active/active), with a witness for the tiebreak."""
+    active_active: bool = False
+    """Whether the pair is active/active, with a witness for the tiebreak."""
     operated: bool = False
-    """Whether operators change the stretched pairs, so that their WWIDs are checked."""
+    """Whether operators change the active/active pairs, so that their WWIDs are checked."""
     has_challenges: bool = False
     """Whether an active/passive quorum disk with an owner arms itself, by a clock. It implies automatic resync."""
     in_turn: bool = False
@@ -145,7 +145,7 @@ class Scope:
     outlooks: int = 1
     """Liveness is checked from one in this many states. Checking all states takes five sixths of the time."""
     only: tuple[str, ...] = ()
-    """The only command that each host may send, for stretched pairs and in scopes with challenges."""
+    """The only command that each host may send, for active/active pairs and in scopes with challenges."""
     change: PairSettings | None = None
     """The new settings of the first pair, for operated scopes."""
     hosts: tuple[int, ...] = field(init=False)
@@ -184,7 +184,7 @@ class Scope:
         if self.owner is not None:
             owner = Owner(SERIALS[self.sites[self.owner]], nexus_of(self.owner, self.sites[self.owner]))
         epoch = PairEpoch(FIRST_EPOCH, SERIALS[0], self.state, Side.P_VOL, self.fence, self.s_vol_writable, owner)
-        if self.stretched:
+        if self.active_active:
             epoch = replace(epoch, fence=FenceLevel.NEVER, arbiter="first")
         record = PairRecord(epoch, self.state, was_in_sync=self.state is PairState.PAIR)
         epochs = [epoch, *[replace(epoch, owner=None)] * (self.pairs - 1)]
@@ -306,80 +306,80 @@ _GROUPS = (
 )  # fmt: skip
 
 
-def _stretched(name: str, about: str, budget: Budget, depth: int = 0, **fields: Any) -> Scope:
-    """Create a scope for a stretched pair. ``commands`` has one entry per host, such as "write at A"."""
+def _active_active(name: str, about: str, budget: Budget, depth: int = 0, **fields: Any) -> Scope:
+    """Create a scope for an active/active pair. ``commands`` has one entry per host, such as "write at A"."""
     commands = [each.split(" at ") for each in fields.pop("commands", ())]
     sites, only = tuple("AB".index(site) for _, site in commands), tuple(command for command, _ in commands)
-    common: dict[str, Any] = {"state": PairState.PAIR, "stretched": True, "in_turn": True, "only": only}
+    common: dict[str, Any] = {"state": PairState.PAIR, "active_active": True, "in_turn": True, "only": only}
     return Scope(name, about, sites, budget, depth, **(common | fields))
 
 
-_STRETCHED = (
-    _stretched("stretched-witness", "one or both arrays of a stretched pair lose the witness",
+_ACTIVE_ACTIVE = (
+    _active_active("active-active-witness", "one or both arrays of an active/active pair lose the witness",
                Budget(blinds=1), in_turn=False),
-    _stretched("stretched-link", "the link breaks and recovers", Budget(cuts=1), in_turn=False),
-    _stretched("stretched-blind", "the arrays lose the witness and the link", Budget(blinds=1, cuts=1)),
-    _stretched("stretched-unheard", "the link breaks, and requests to the witness time out",
+    _active_active("active-active-link", "the link breaks and recovers", Budget(cuts=1), in_turn=False),
+    _active_active("active-active-blind", "the arrays lose the witness and the link", Budget(blinds=1, cuts=1)),
+    _active_active("active-active-unheard", "the link breaks, and requests to the witness time out",
                Budget(cuts=1, unheard=2)),
-    _stretched("stretched-sight", "the link breaks as the witness returns", Budget(cuts=1), before="blind"),
-    _stretched("stretched-again", "an array crashes after a past link loss", Budget(crashes=1), before="cut"),
-    _stretched("stretched-twice", "the link breaks, and an array crashes", Budget(cuts=1, crashes=1)),
-    _stretched("stretched-write", "a host at A writes, one at B reads; the link breaks, an array is paused",
+    _active_active("active-active-sight", "the link breaks as the witness returns", Budget(cuts=1), before="blind"),
+    _active_active("active-active-again", "an array crashes after a past link loss", Budget(crashes=1), before="cut"),
+    _active_active("active-active-twice", "the link breaks, and an array crashes", Budget(cuts=1, crashes=1)),
+    _active_active("active-active-write", "a host at A writes, one at B reads; the link breaks, an array is paused",
                Budget(writes=1, reads=1, cuts=1, pauses=1), 32, commands=("write at A", "read at B")),
-    _stretched("stretched-forward", "a host at B writes, one at A reads, and the link breaks",
+    _active_active("active-active-forward", "a host at B writes, one at A reads, and the link breaks",
                Budget(writes=1, reads=1, cuts=1), commands=("write at B", "read at A")),
-    _stretched("stretched-compare", "a host at B compares and writes, and the link breaks",
+    _active_active("active-active-compare", "a host at B compares and writes, and the link breaks",
                Budget(compares=1, cuts=1), commands=("compare at B",)),
-    _stretched("stretched-compare-a", "a host at A compares and writes, and the link breaks",
+    _active_active("active-active-compare-a", "a host at A compares and writes, and the link breaks",
                Budget(compares=1, cuts=1), commands=("compare at A",)),
-    _stretched("stretched-detour", "a host times out a write at one array and retries it at the other",
+    _active_active("active-active-detour", "a host times out a write at one array and retries it at the other",
                Budget(writes=3, detours=1, holds=1), commands=("write at A", "write at B")),
-    _stretched("stretched-plain", "as stretched-detour, with writes on the fast path",
+    _active_active("active-active-plain", "as active-active-detour, with writes on the fast path",
                Budget(writes=3, detours=1, holds=1), commands=("write at A", "write at B"), plain=True),
-    _stretched("stretched-full-link", "as stretched-detour, with writes that wait for a full link",
+    _active_active("active-active-full-link", "as active-active-detour, with writes that wait for a full link",
                Budget(writes=3, detours=1), commands=("write at A", "write at B"), congested=True),
-    _stretched("stretched-crash", "a host at A writes, and an array crashes",
+    _active_active("active-active-crash", "a host at A writes, and an array crashes",
                Budget(writes=1, crashes=1), commands=("write at A",)),
-    _stretched("stretched-power", "a host at A writes, and an array loses its power",
+    _active_active("active-active-power", "a host at A writes, and an array loses its power",
                Budget(writes=1, darks=1), commands=("write at A",)),
-    _stretched("stretched-clean", "a host at A writes, an array flushes, and an array loses its power",
+    _active_active("active-active-clean", "a host at A writes, an array flushes, and an array loses its power",
                Budget(writes=1, flushes=1, darks=1), commands=("write at A",)),
-    _stretched("stretched-owner", "a host at B reserves a stretched quorum volume, and the link breaks",
+    _active_active("active-active-owner", "a host at B reserves an active/active quorum volume, and the link breaks",
                Budget(reserves=1, cuts=1), commands=("reserve at B",)),
-    _stretched("stretched-race", "hosts at both sites reserve concurrently",
+    _active_active("active-active-race", "hosts at both sites reserve concurrently",
                Budget(reserves=2), commands=("reserve at A", "reserve at B"), in_turn=False),
-    _stretched("stretched-race-cut", "hosts at both sites reserve concurrently, and the link breaks",
+    _active_active("active-active-race-cut", "hosts at both sites reserve concurrently, and the link breaks",
                Budget(reserves=2, cuts=1), 20, commands=("reserve at A", "reserve at B")),
-    _stretched("stretched-race-crash", "hosts at both sites reserve concurrently, and an array crashes",
+    _active_active("active-active-race-crash", "hosts at both sites reserve concurrently, and an array crashes",
                Budget(reserves=2, crashes=1), 20, commands=("reserve at A", "reserve at B")),
-    _stretched("stretched-challenge", "a host resets the quorum volume while hosts at both sites reserve and renew",
+    _active_active("active-active-challenge", "a host resets the quorum volume while two sites reserve and renew",
                Budget(reserves=3, resets=1), commands=("reserve at A", "reserve at B", "reset at B"), own_reserves=2),
-    _stretched("stretched-challenge-cut", "a host at A resets while the owner at B renews, and the link breaks",
+    _active_active("active-active-challenge-cut", "a host at A resets while the owner at B renews, and the link breaks",
                Budget(reserves=2, resets=1, cuts=1), 24, commands=("reserve at B", "reset at A"), own_reserves=2),
-    _stretched("stretched-crossed", "the arrays reconnect while the witness replies, and a host at B writes",
+    _active_active("active-active-crossed", "the arrays reconnect while the witness replies, and a host at B writes",
                Budget(writes=1, cuts=1), 16, commands=("write at B",), in_turn=False),
-    _stretched("stretched-flapping", "the link breaks twice", Budget(cuts=2)),
-    _stretched("stretched-swap-blind", "the roles are swapped while there is no witness, and the link breaks",
+    _active_active("active-active-flapping", "the link breaks twice", Budget(cuts=2)),
+    _active_active("active-active-swap-blind", "the roles are swapped while there is no witness, and the link breaks",
                Budget(swaps=1, cuts=1), before="blind"),
-    _stretched("stretched-slow-read", "a host at A writes, the link breaks, and the disk at B is slow with a read",
+    _active_active("active-active-slow-read", "a host at A writes, the link breaks, and B's disk reads slowly",
                Budget(writes=1, reads=1, cuts=1), 56, commands=("write at A", "read at B"), slow=True),
-    _stretched("stretched-lease", "an array has a lease, and the link breaks",
+    _active_active("active-active-lease", "an array has a lease, and the link breaks",
                Budget(pings=1, cuts=1), 12, in_turn=False, outlooks=16),
-    _stretched("stretched-lease-crash", "an array has a lease, and an array crashes",
+    _active_active("active-active-lease-crash", "an array has a lease, and an array crashes",
                Budget(pings=1, crashes=1), 12, in_turn=False, outlooks=16),
-    _stretched("stretched-lease-read", "a host at A writes, and hosts at both arrays read under leases",
+    _active_active("active-active-lease-read", "a host at A writes, and hosts at both arrays read under leases",
                Budget(pings=2, writes=1, reads=2), commands=("write at A", "read at A", "read at B"), in_turn=False),
-    _stretched("stretched-witness-restored", "the link breaks, and the witness is restored from a backup",
+    _active_active("active-active-witness-restored", "the link breaks, and the witness is restored from a backup",
                Budget(cuts=1, forgets=1)),
-    _stretched("stretched-restored", "a host at A writes, and an array is restored from an earlier backup",
+    _active_active("active-active-restored", "a host at A writes, and an array is restored from an earlier backup",
                Budget(writes=1, restores=1), commands=("write at A",)),
 )  # fmt: skip
 
 
 def _operated(name: str, about: str, budget: Budget, depth: int = 0, *, group: bool = False, **fields: Any) -> Scope:
-    """Create a scope in which operators change a stretched pair or, with ``group``, a group of two."""
+    """Create a scope in which operators change an active/active pair or, with ``group``, a group of two."""
     pairs = {"pairs": 2, "grouped": 2} if group else {}
-    return _stretched(name, about, budget, depth, operated=True, **pairs, **fields)
+    return _active_active(name, about, budget, depth, operated=True, **pairs, **fields)
 
 
 _WRITE_AT_A = ("write at A",)
@@ -390,14 +390,14 @@ _OPERATED = (
     _operated("planned-swap-crash", "a planned takeover, and an array crashes", Budget(swaps=1, crashes=1)),
     _operated("planned-swap-group", "a planned takeover of a group, and the link breaks", Budget(swaps=1, cuts=1),
               group=True),
-    _operated("split-cut", "a stretched pair is split and resynced, and the link breaks",
+    _operated("split-cut", "an active/active pair is split and resynced, and the link breaks",
               Budget(splits=1, resyncs=1, cuts=1), 27),
-    _operated("split-swap", "a stretched pair is split, written and swapped",
+    _operated("split-swap", "an active/active pair is split, written and swapped",
               Budget(splits=1, swaps=1, writes=1), commands=_WRITE_AT_A),
-    _operated("split-group", "a stretched group is split, and an array crashes", Budget(splits=1, crashes=1), 60,
+    _operated("split-group", "an active/active group is split, and an array crashes", Budget(splits=1, crashes=1), 60,
               group=True),
-    _operated("delete-cut", "a stretched pair is deleted, and the link breaks", Budget(deletes=1, cuts=1)),
-    _operated("delete-group", "a stretched group is deleted, and an array crashes", Budget(deletes=1, crashes=1),
+    _operated("delete-cut", "an active/active pair is deleted, and the link breaks", Budget(deletes=1, cuts=1)),
+    _operated("delete-group", "an active/active group is deleted, and an array crashes", Budget(deletes=1, crashes=1),
               group=True),
     _operated("forced-delete", "the link breaks, and an operator forces a delete at either array",
               Budget(forced_deletes=1, cuts=1)),
@@ -475,7 +475,19 @@ _ARMING = (
 
 SCOPES = {
     scope.name: scope
-    for scopes in (_WHOLE, _ARMING, _BLINKS, _LOSSES, _GROUPS, _START, _SHIMS, _FAILURE, _WRITES, _STRETCHED, _OPERATED)
+    for scopes in (
+        _WHOLE,
+        _ARMING,
+        _BLINKS,
+        _LOSSES,
+        _GROUPS,
+        _START,
+        _SHIMS,
+        _FAILURE,
+        _WRITES,
+        _ACTIVE_ACTIVE,
+        _OPERATED,
+    )
     for scope in scopes
 }
 """All scopes by name. Small ones come first, so that under a time limit the others get their unused time."""

@@ -8,6 +8,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from tests.model_check.active_active_array import timeless
+from tests.model_check.active_active_invariants import ActiveActiveChecker
+from tests.model_check.active_active_world import ActiveActiveWorld
 from tests.model_check.arming_world import ArmingWorld
 from tests.model_check.audit import audit
 from tests.model_check.invariants import Checker
@@ -15,9 +18,6 @@ from tests.model_check.operated_world import OperatedChecker, OperatedWorld
 from tests.model_check.reconfigured_world import ReconfiguredWorld
 from tests.model_check.scope import Scope
 from tests.model_check.state import State
-from tests.model_check.stretched_array import timeless
-from tests.model_check.stretched_invariants import StretchedChecker
-from tests.model_check.stretched_world import StretchedWorld
 from tests.model_check.wording import describe_event, describe_outputs
 from tests.model_check.world import Event, InvariantViolated, World
 
@@ -260,15 +260,15 @@ class Search:
 def _make_world(scope: Scope) -> World:
     if scope.change is not None:
         return ReconfiguredWorld(scope)
-    if scope.stretched:
-        return OperatedWorld(scope) if scope.operated else StretchedWorld(scope)
+    if scope.active_active:
+        return OperatedWorld(scope) if scope.operated else ActiveActiveWorld(scope)
     return ArmingWorld(scope) if scope.has_challenges else World(scope)
 
 
 def _make_checker(world: World) -> Checker:
     if isinstance(world, OperatedWorld):
         return OperatedChecker(world)
-    return StretchedChecker(world) if isinstance(world, StretchedWorld) else Checker(world)
+    return ActiveActiveChecker(world) if isinstance(world, ActiveActiveWorld) else Checker(world)
 
 
 def _delivered(state: State, event: Event) -> Any:

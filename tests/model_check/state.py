@@ -50,7 +50,7 @@ class State(NamedTuple):
     restored: int = -1
     """The site whose array was restored from a backup, or -1."""
     beyond: Any = None
-    """The further state of a subclass of ``World``: ``StretchedState`` or ``Challenge``."""
+    """The further state of a subclass of ``World``: ``ActiveActiveState`` or ``Challenge``."""
 
     # These methods are six times as fast as _replace, and are called millions of times.
 

@@ -47,8 +47,8 @@ def test_search_stopped_by_state_limit_is_incomplete() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.stretched])
-def test_first_600_states_of_unstretched_scope_have_no_violation(name: str) -> None:
+@pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.active_active])
+def test_first_600_states_of_unactive_active_scope_have_no_violation(name: str) -> None:
     outcome = run_search(SCOPES[name], Limits(states=600, audits=2))
     assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.states >= 600 or outcome.complete
@@ -58,19 +58,19 @@ def test_first_600_states_of_unstretched_scope_have_no_violation(name: str) -> N
 @pytest.mark.parametrize(
     "name",
     [
-        *("stretched-witness", "stretched-plain", "stretched-challenge"),
+        *("active-active-witness", "active-active-plain", "active-active-challenge"),
         *("planned-swap", "planned-stop", "split-swap", "forced-split", "forced-group", "bad-saves-swap"),
     ],
 )
-def test_small_scope_of_a_stretched_pair_is_explored_to_the_end(name: str) -> None:
+def test_small_scope_of_a_active_active_pair_is_explored_to_the_end(name: str) -> None:
     outcome = run_search(SCOPES[name], Limits(audits=5))
     assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.complete and outcome.states > 300
 
 
 @pytest.mark.slow
-def test_stretched_io_during_link_loss_has_no_violation() -> None:
-    outcome = run_search(SCOPES["stretched-forward"], Limits(states=1_000, audits=5))
+def test_active_active_io_during_link_loss_has_no_violation() -> None:
+    outcome = run_search(SCOPES["active-active-forward"], Limits(states=1_000, audits=5))
     assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.states >= 1_000
 
@@ -85,11 +85,11 @@ QUICK_MUTANTS = frozenset(
     "renewal-ignored last-mark-missing promise-broken promises-forgotten read-then-put swap-through-copy "
     "unsaved-promise loser-keeps-the-wwid".split()
 )
-"""The stretched-pair mutants that are caught quickly. ``scripts/explore --variants`` checks the others too."""
+"""The active-active-pair mutants that are caught quickly. ``scripts/explore --variants`` checks the others too."""
 
 
 @pytest.mark.parametrize(
-    "name", [name for name, mutant in MUTANTS.items() if name in QUICK_MUTANTS or not mutant.scope.stretched]
+    "name", [name for name, mutant in MUTANTS.items() if name in QUICK_MUTANTS or not mutant.scope.active_active]
 )
 @pytest.mark.slow
 def test_mutant_is_caught(name: str) -> None:
@@ -101,8 +101,8 @@ def test_mutant_is_caught(name: str) -> None:
     assert len(outcome.violation.trace) == outcome.violation.length >= 3
 
 
-@pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.scope.stretched])
-def test_stretched_mutant_patches_attributes_that_exist(name: str) -> None:
+@pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.scope.active_active])
+def test_active_active_mutant_patches_attributes_that_exist(name: str) -> None:
     with MUTANTS[name].applied():
         pass
 

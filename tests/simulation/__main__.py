@@ -39,7 +39,9 @@ def _arguments() -> argparse.ArgumentParser:
         "--seed", type=int, metavar="S", help="run only this seed; with --seeds, the first seed (default: random)"
     )
     parser.add_argument("--minutes", type=float, metavar="M", help="start no seed after M minutes (default: no limit)")
-    parser.add_argument("--stretched", action="store_true", help="run only odd seeds, which have stretched pairs")
+    parser.add_argument(
+        "--active-active", action="store_true", help="run only odd seeds, which have active/active pairs"
+    )
     parser.add_argument("--backups", action="store_true", help="simulate backups to a vault instead of replication")
     parser.add_argument("--keep-going", action="store_true", help="list all failing seeds; do not stop at the first")
     parser.add_argument("--variant", metavar="NAME", help=f"apply a mutant: {', '.join(MUTANTS | BACKUP_MUTANTS)}")
@@ -60,8 +62,8 @@ def _check(options: argparse.Namespace) -> str:
         return f"--seed must be from 0 to {SEEDS - 1}"
     if options.minutes is not None and not 0 < options.minutes < math.inf:
         return "--minutes must be a finite number greater than 0"
-    if options.backups and (options.stretched or options.refresh_mutants):
-        return "--backups cannot be combined with --stretched or --refresh-mutants"
+    if options.backups and (options.active_active or options.refresh_mutants):
+        return "--backups cannot be combined with --active-active or --refresh-mutants"
     mutants = BACKUP_MUTANTS if options.backups else MUTANTS
     if options.variant is not None and options.variant not in mutants:
         return f"--variant {options.variant}: not one of {', '.join(mutants)}"
@@ -95,7 +97,7 @@ def _many(options: argparse.Namespace) -> int:
     faults: Counter[str] = Counter()
     outcomes: Counter[str] = Counter()
     events = checked = explained = done = failed = 0
-    seeds = range(first | 1, first + 2 * count, 2) if options.stretched else range(first, first + count)
+    seeds = range(first | 1, first + 2 * count, 2) if options.active_active else range(first, first + count)
     for result in results(seeds, options.variant, options.jobs, run_backup_seed if options.backups else run_seed):
         done += 1
         events += result.events

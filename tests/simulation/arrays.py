@@ -196,7 +196,7 @@ class SimulatedArray:
 
     def new_volume_id(self) -> str:
         """Return the ID for a new volume. It is empty for active/passive pairs, whose hosts never rescan."""
-        return f"{self._network.random.getrandbits(128):032x}" if self.features.is_stretched else ""
+        return f"{self._network.random.getrandbits(128):032x}" if self.features.is_active_active else ""
 
     def start(self) -> None:
         """Boot the machine if it is down, and start the array process unless it is running."""
@@ -309,14 +309,14 @@ class SimulatedArray:
                 name=name,
                 group="group" if name in features.group else name,
                 volume=name,
-                fence=FenceLevel.DATA if name == "quorum0" and not features.is_stretched else features.fence,
-                is_stretched=features.is_stretched,
+                fence=FenceLevel.DATA if name == "quorum0" and not features.is_active_active else features.fence,
+                is_active_active=features.is_active_active,
                 uses_read_lease=features.uses_leases,
             )
             for name in features.pairs
         )
         portals = (Address(self.name, PORTAL),)
-        has_tag_2 = features.is_stretched and self.name > self.peer  # multipath needs distinct portal group tags
+        has_tag_2 = features.is_active_active and self.name > self.peer  # multipath needs distinct portal group tags
         return ArrayConfig(
             iqn=IQN,
             serial=self.serial,
@@ -329,7 +329,7 @@ class SimulatedArray:
             ),
             pairs=pairs,
             witness=WitnessConfig(endpoints=(WitnessEndpoint(self.name, self.etcd.port),))
-            if features.is_stretched
+            if features.is_active_active
             else None,
             copy_rate=features.copy_rate,
         )

@@ -4,10 +4,10 @@ import json
 from itertools import islice
 from pathlib import Path
 
+from tests.simulation.active_active_mutants import ACTIVE_ACTIVE_MUTANTS
 from tests.simulation.campaign import SEEDS, results
 from tests.simulation.features import draw_features
 from tests.simulation.mutants import MUTANTS
-from tests.simulation.stretched_mutants import STRETCHED_MUTANTS
 from tests.simulation.world import run_seed
 
 _FILE = Path(__file__).with_suffix(".json")
@@ -24,15 +24,15 @@ def _kind_of_run(seed: int) -> tuple[object, ...]:
     drawn = draw_features(seed)
     options = drawn.fencing, drawn.force, drawn.split_brain, drawn.power_loss_during_fetch, drawn.turned_back
     if drawn.change is not None:
-        return drawn.is_stretched, drawn.change, drawn.schedule
-    return drawn.is_stretched, drawn.schedule, drawn.pairs, drawn.has_operator, drawn.lossy, *map(bool, options)
+        return drawn.is_active_active, drawn.change, drawn.schedule
+    return drawn.is_active_active, drawn.schedule, drawn.pairs, drawn.has_operator, drawn.lossy, *map(bool, options)
 
 
 def candidate_seeds(name: str, count: int) -> list[int]:
     """Return ``count`` seeds for a mutant: its stored seed, and the next ones with the same kind of run."""
     first = _load().get(name)
     if first is None:
-        return list(range(name in STRETCHED_MUTANTS, 2 * count, 2))
+        return list(range(name in ACTIVE_ACTIVE_MUTANTS, 2 * count, 2))
     kind = _kind_of_run(first)
     return list(islice((seed for seed in range(first, SEEDS, 2) if _kind_of_run(seed) == kind), count))
 

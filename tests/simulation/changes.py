@@ -40,7 +40,7 @@ async def grow_volumes(sites: Sites) -> None:
     def enlarge(array: SimulatedArray) -> None:
         array.disk.leftover = sites.random.choice((0, _FIRST_LEFTOVER + int(array.serial)))
         added = sites.random.choice((REGION_BYTES // 2, 2 * REGION_BYTES, 2 * REGION_BYTES))
-        is_uneven = sites.features.is_stretched and not sites.features.grows_alone
+        is_uneven = sites.features.is_active_active and not sites.features.grows_alone
         array.sizes[DATA] += added if is_uneven else REGION_BYTES
 
     await (_grow_alone if sites.features.grows_alone else _edit_files)(sites, enlarge)

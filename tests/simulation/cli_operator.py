@@ -1,4 +1,4 @@
-"""An operator of stretched pairs, who runs the real ``pairvol``, knows only its output, and follows its advice."""
+"""An operator of active/active pairs, who runs the real ``pairvol``, knows only its output, and follows its advice."""
 
 import argparse
 import functools

@@ -50,7 +50,7 @@ class Faults:
         if sites.features.schedule is Schedule.INTERRUPTED_RESYNC:  # each suspension leads to a resync
             self._kinds = {"link reset": self._link_reset, "side files fail": self._side_files_fail}
             self._in_resync, self._at_decisions = 0.5, 0.0
-        if not sites.features.is_stretched:  # those have a schedule of their own for this
+        if not sites.features.is_active_active:  # those have a schedule of their own for this
             sites.images.overwriting, sites.images.restoring = self._on_overwriting, self._on_restoring
 
     def _all_kinds(self) -> dict[str, Callable[[], None]]:
@@ -76,7 +76,7 @@ class Faults:
                 "shim killed": self._shim_killed,
                 "shim paused": self._shim_paused,
             }
-        if not features.is_stretched:
+        if not features.is_active_active:
             return kinds | {"disk fails": self._disk_fails}
         if not features.uses_leases:  # leases are unsafe if a clock stops
             kinds["machine paused"] = self._machine_paused
@@ -238,8 +238,8 @@ class Faults:
         self._begin(kind, array.name, array.start, 4.0)
 
     def _power_lost(self) -> None:
-        """Cut an array's power. Stretched pairs must be mirroring, so that no cached write may be lost."""
-        if not self._sites.features.is_stretched or self._sites.is_failover_ready:
+        """Cut an array's power. Active/active pairs must be mirroring, so that no cached write may be lost."""
+        if not self._sites.features.is_active_active or self._sites.is_failover_ready:
             self._array_down(self._random.choice(self._arrays), power=True)
 
     def _roll_back_array(self, backups: Backups) -> None:

@@ -1,4 +1,4 @@
-"""The configuration and the kind of faults of a run, as drawn from its seed. Odd seeds have stretched pairs."""
+"""The configuration and the kind of faults of a run, as drawn from its seed. Odd seeds have active/active pairs."""
 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -48,7 +48,7 @@ class Features:
 
     pairs: tuple[str, ...]
     group: tuple[str, ...] = ()
-    is_stretched: bool = False
+    is_active_active: bool = False
     uses_leases: bool = False
     fence: FenceLevel = FenceLevel.NEVER
     copy_rate: int = 0
@@ -85,19 +85,19 @@ class Features:
         return [pair for pair in self.pairs if pair in (DATA, LOG)]
 
 
-def is_stretched(seed: int) -> bool:
+def is_active_active(seed: int) -> bool:
     return seed % 2 == 1
 
 
 def draw_features(seed: int) -> Features:
     random = Random(f"features of {seed}")  # string seeds do not depend on PYTHONHASHSEED
-    features = _draw_stretched(random) if is_stretched(seed) else _draw_active_passive(random)
+    features = _draw_active_active(random) if is_active_active(seed) else _draw_active_passive(random)
     keeps_disks = features.schedule not in (Schedule.REPLACED_STATE, Schedule.FULL_LINK) and not features.turned_back
     features = replace(features, has_snapshots=keeps_disks and random.random() < 0.2)
     if features.schedule not in (Schedule.TRANSIENT, Schedule.PERSISTENT) or features.turned_back:
         return features
     features = replace(features, grows_alone=Random(f"growth alone in {seed}").random() < 0.5)
-    if features.is_stretched:
+    if features.is_active_active:
         random = Random(f"online reload of {seed}")
         features = replace(features, regroups_in_place=Random(f"regroup in {seed}").random() < 0.5)
         return add_change(features, random) if random.random() < 0.25 else features
@@ -114,13 +114,13 @@ def add_change(features: Features, random: Random) -> Features:
     return features
 
 
-def _draw_stretched(random: Random) -> Features:
+def _draw_active_active(random: Random) -> Features:
     (schedule,) = random.choices(tuple(Schedule), weights=(28, 58, 10, 4, 0))
     pairs = random.choice(((DATA,), (DATA,), (DATA, LOG), (DATA, LOG), (DATA, QUORUM)))
     features = Features(
         pairs,
         group=pairs if random.random() < 0.6 else (),
-        is_stretched=True,
+        is_active_active=True,
         uses_leases=random.random() < 0.5,
         schedule=schedule,
         has_shims=random.random() < 0.2,

@@ -1,4 +1,4 @@
-"""Two cluster nodes that fence each other with persistent reservations on a stretched volume, like fence_scsi."""
+"""Two cluster nodes that fence each other with persistent reservations on an active/active volume, like fence_scsi."""
 
 import asyncio
 

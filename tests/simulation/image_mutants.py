@@ -13,7 +13,7 @@ from target.replication.resync import images
 from target.replication.resync.images import ResyncImages
 from target.snapshots.side_file import SideFile
 from target.snapshots.snapshot_volume import SnapshotVolume
-from tests.simulation.stretched_mutants import Method, Patch
+from tests.simulation.active_active_mutants import Method, Patch
 
 
 class _WithoutFlush:

@@ -1,4 +1,4 @@
-"""The loss of the source's site during the resync of stretched pairs, and a forced takeover at the target."""
+"""The loss of the source's site during the resync of active/active pairs, and a forced takeover at the target."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from tests.simulation.cli_operator import TAKEOVER
 from tests.simulation.persistent_faults import Fault, Mode, Part
 
 if TYPE_CHECKING:
-    from tests.simulation.stretched import StretchedCluster
+    from tests.simulation.active_active import ActiveActiveCluster
 
 _POLL_SECONDS = 0.2
 _TIMEOUT_SECONDS = 30.0
@@ -20,7 +20,7 @@ _TIMEOUT_SECONDS = 30.0
 class InterruptedResync:
     """The steps of the scenario. A *step* of ``target`` is the start of any operation on one of its disks."""
 
-    def __init__(self, cluster: "StretchedCluster", target: SimulatedArray) -> None:
+    def __init__(self, cluster: "ActiveActiveCluster", target: SimulatedArray) -> None:
         self._cluster = cluster
         self._sites = cluster.sites
         self._target = target

@@ -1,4 +1,4 @@
-"""A host of stretched pairs, which handles paths and retries like Linux with dm-multipath."""
+"""A host of active/active pairs, which handles paths and retries like Linux with dm-multipath."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -13,7 +13,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.timeouts import HOST_COMMAND_TIMEOUT_SECONDS, HOST_PATH_TIMEOUT_SECONDS
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.chaos.stretched.history import EMPTY, Kind, Operation
+from tests.chaos.active_active.history import EMPTY, Kind, Operation
 from tests.simulation.arrays import LUNS, PORTAL, REGIONS
 from tests.simulation.clients import (
     FLUSH,
@@ -301,7 +301,7 @@ class MultipathHost(HostMachine):
         self._journal.outcomes[f"host {verdict.name}"] += 1
         kind, value, ended = sent.kind, sent.value, now if verdict in (Verdict.GOOD, Verdict.MISCOMPARE) else inf
         if verdict is Verdict.WRITE_PROTECTED:
-            self._journal.violated(f"{sent.who} got DATA PROTECT, write protected, for a stretched volume")
+            self._journal.violated(f"{sent.who} got DATA PROTECT, write protected, for an active/active volume")
         shows_admission = verdict is Verdict.CONFLICT or (verdict is Verdict.GOOD and kind is not Kind.READ)
         if shows_admission and command.pair == DATA and not self.may_be_registered:
             oracle.check_admission(command.wwid, sent.who, sent.began, is_conflict=verdict is Verdict.CONFLICT)

@@ -36,9 +36,9 @@ from target.runtime.batching import Batcher
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.state.metadata_store import MetadataStore
 from target.volumes.unflushed_writes import UnflushedWrites
+from tests.simulation.active_active_mutants import ACTIVE_ACTIVE_MUTANTS, Patch
 from tests.simulation.image_mutants import IMAGE_MUTANTS
 from tests.simulation.state_directory import SimulatedBitmapFile
-from tests.simulation.stretched_mutants import STRETCHED_MUTANTS, Patch
 from tests.simulation.vault.mutants import BACKUP_MUTANTS
 
 Method = Callable[..., Any]
@@ -367,7 +367,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
         (Replica, "flush", _flush_error_not_shared),
     ),
     "quorum-open-to-all": ((host_access, "_quorum_write_status", _open_to_all),),
-    **STRETCHED_MUTANTS,
+    **ACTIVE_ACTIVE_MUTANTS,
     **IMAGE_MUTANTS,
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""

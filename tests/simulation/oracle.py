@@ -1,4 +1,4 @@
-"""The oracle for stretched pairs. It knows only the commands that hosts sent and the results that they received.
+"""The oracle for active/active pairs. It knows only the commands that hosts sent and the results that they received.
 
 Each WWID has one linearizable history, whichever array or path a command used.
 """
@@ -8,7 +8,7 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 from math import inf
 
-from tests.chaos.stretched.history import EMPTY, Kind, Operation, around, first_impossible
+from tests.chaos.active_active.history import EMPTY, Kind, Operation, around, first_impossible
 from tests.simulation.journal import Journal
 
 _UNKNOWN = -2

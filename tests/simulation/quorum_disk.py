@@ -1,4 +1,4 @@
-"""Two cluster nodes that compete for a stretched quorum disk with SCSI-2 RESERVE, like MSCS."""
+"""Two cluster nodes that compete for an active/active quorum disk with SCSI-2 RESERVE, like MSCS."""
 
 import asyncio
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""A stretched group loses the source's site during a resync, with a power loss at each step of the target (I12)."""
+"""An active/active group loses its source during a resync, with a power loss at each step of the target (I12)."""
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -7,21 +7,21 @@ import pytest
 
 from storage_model.volume import VolumeError
 from target.replication.replica.replica import Replica
+from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.features import DATA, LOG, Features
 from tests.simulation.interrupted_resync import InterruptedResync
 from tests.simulation.run import Result
-from tests.simulation.stretched import StretchedCluster
 from tests.simulation.world import run_seed
 
 _PAIRS = DATA, LOG
-_FEATURES = Features(_PAIRS, _PAIRS, is_stretched=True, has_shims=False, has_host_faults=False)
+_FEATURES = Features(_PAIRS, _PAIRS, is_active_active=True, has_shims=False, has_host_faults=False)
 _SEED = 1
 
 
 def run(steps: Callable[[InterruptedResync], Awaitable[object]], *, is_full: bool = False) -> Result:
     """Run ``steps`` when the target is about to be resynced. At the end, the pairs must be in PAIR and equal."""
 
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         for host in cluster.hosts:
             host.working = False
         target = cluster.sites.arrays[1]
@@ -86,7 +86,7 @@ def test_replica_whose_flush_fails_during_the_save_of_pair_needs_no_image(monkey
     """The fault precedes the durable PAIR, and the record of the lost writes follows it."""
     save_copy_done = Replica.save_copy_done
 
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         for host in cluster.hosts:
             host.working = False
         target = cluster.sites.arrays[1]

@@ -19,6 +19,7 @@ from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.harness.processes import ROOT
 from target.runtime.background_tasks import BackgroundTasks
+from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.arrays import REGIONS
 from tests.simulation.catching_seeds import candidate_seeds
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume, numbered
@@ -32,7 +33,6 @@ from tests.simulation.mutants import MUTANTS, apply_mutant
 from tests.simulation.registers import Outcome, Registers
 from tests.simulation.run import run_until_violation
 from tests.simulation.sites import Sites
-from tests.simulation.stretched import StretchedCluster
 from tests.simulation.world import run_seed
 from tests.support.campaigns import sampled
 
@@ -49,11 +49,11 @@ def test_seed_passes(seed: int) -> None:
 
 def test_seeds_cover_each_fault_schedule_and_option() -> None:
     drawn = [draw_features(seed) for seed in range(200)]
-    stretched = [features for features in drawn if features.is_stretched]
-    assert {features.schedule for features in stretched} == set(Schedule)
-    assert {features.change for features in stretched} == {None, *Change}
+    active_active = [features for features in drawn if features.is_active_active]
+    assert {features.schedule for features in active_active} == set(Schedule)
+    assert {features.change for features in active_active} == {None, *Change}
     for option in ("group", "has_shims", "has_operator", "fencing", "uses_leases"):
-        assert {bool(getattr(features, option)) for features in stretched} == {False, True}
+        assert {bool(getattr(features, option)) for features in active_active} == {False, True}
 
 
 @pytest.mark.slow
@@ -81,7 +81,7 @@ async def test_resync_write_torn_by_crash_is_not_reported_as_host_write(length: 
 def test_flush_from_the_cleanup_of_a_killed_array_does_not_block_the_next_process() -> None:
     """Seed 401: an array was killed during its start and closed its volumes. All later flushes waited for that one."""
 
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         array = cluster.sites.arrays[0]
         volume = array.disk.volumes[DATA]
 
@@ -97,7 +97,7 @@ def test_flush_from_the_cleanup_of_a_killed_array_does_not_block_the_next_proces
         array.start()
         await asyncio.wait_for(volume.flush(), 1.0)
 
-    features = Features((DATA,), is_stretched=True, has_shims=False, has_host_faults=False)
+    features = Features((DATA,), is_active_active=True, has_shims=False, has_host_faults=False)
     assert not run_seed(0, features=features, script=script).violations
 
 
@@ -423,11 +423,11 @@ def test_exception_that_a_background_task_only_logs_is_a_violation(error: Except
     async def spawn(array: Array) -> None:
         BackgroundTasks("test").add(asyncio.create_task(fail()))
 
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         array = cluster.sites.arrays[0]
         array.disk.device.fault_count = array.state.device.fault_count = 0
         array.run_in_array(spawn)
 
-    features = Features((DATA,), is_stretched=True, has_shims=False, has_host_faults=False)
+    features = Features((DATA,), is_active_active=True, has_shims=False, has_host_faults=False)
     (violation,) = run_seed(0, features=features, script=script).violations
     assert "array-a logged an exception" in violation

@@ -7,10 +7,10 @@ import re
 import pytest
 
 from storage_model.pair.states import PairRole, PairState
-from tests.chaos.stretched.history import Kind
+from tests.chaos.active_active.history import Kind
+from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.features import DATA, Features
-from tests.simulation.stretched import StretchedCluster
 from tests.simulation.witness import WITNESS
 from tests.simulation.world import Script, run_seed
 
@@ -20,12 +20,12 @@ LOG = "log0"
 def violations(script: Script, seed: int = 0, *, is_group: bool = False) -> list[str]:
     pairs = (DATA, LOG)
     features = Features(
-        pairs, group=pairs if is_group else (), is_stretched=True, has_shims=False, has_host_faults=False
+        pairs, group=pairs if is_group else (), is_active_active=True, has_shims=False, has_host_faults=False
     )
     return run_seed(seed, features=features, script=script).violations
 
 
-def lost_and_survivor(cluster: StretchedCluster, lost_role: PairRole) -> tuple[SimulatedArray, SimulatedArray]:
+def lost_and_survivor(cluster: ActiveActiveCluster, lost_role: PairRole) -> tuple[SimulatedArray, SimulatedArray]:
     lost, survivor = sorted(cluster.sites.arrays, key=lambda array: array.controls[DATA].replica.role is not lost_role)
     return lost, survivor
 
@@ -43,13 +43,13 @@ def resync(name: str, source: SimulatedArray, *options: str) -> str:
     return " ".join(("pair resync", name, "--from", source.serial, *options, "--force"))
 
 
-async def advised_commands(cluster: StretchedCluster, array: SimulatedArray) -> list[str]:
+async def advised_commands(cluster: ActiveActiveCluster, array: SimulatedArray) -> list[str]:
     return re.findall(r"pairvol (pair resync \S+ --from .*--force)", (await cluster.operator.run(array, "status")).text)
 
 
 @pytest.mark.parametrize("lost_role", [PairRole.P_VOL, pytest.param(PairRole.S_VOL, marks=pytest.mark.slow)])
 def test_pairs_are_rebuilt_one_by_one_and_then_survive_the_loss_of_the_source(lost_role: PairRole) -> None:
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         lost, survivor = lost_and_survivor(cluster, lost_role)
         wwids = {name: control.replica.wwid for name, control in survivor.controls.items()}
         await rebuild_machine(lost)
@@ -71,7 +71,7 @@ def test_pairs_are_rebuilt_one_by_one_and_then_survive_the_loss_of_the_source(lo
 @pytest.mark.slow
 @pytest.mark.parametrize("lost_role", [PairRole.P_VOL, PairRole.S_VOL])
 def test_survivor_without_witness_is_the_source_although_it_has_not_taken_over(lost_role: PairRole) -> None:
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         lost, survivor = lost_and_survivor(cluster, lost_role)
         cluster.sites.network.block(survivor.name, WITNESS)
         await rebuild_machine(lost)
@@ -85,7 +85,7 @@ def test_survivor_without_witness_is_the_source_although_it_has_not_taken_over(l
 
 @pytest.mark.slow
 def test_resync_does_not_retire_a_peer_that_is_only_down() -> None:
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         down, survivor = lost_and_survivor(cluster, PairRole.S_VOL)
         down.kill(power=False)
         await asyncio.sleep(5.0)
@@ -99,7 +99,7 @@ def test_resync_does_not_retire_a_peer_that_is_only_down() -> None:
 def test_retired_array_is_refused_and_serves_nothing(informant: str) -> None:
     """Its tiebreak register is still empty, because the survivor had no witness when it accepted the replacement."""
 
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         network = cluster.sites.network
         lost, survivor = lost_and_survivor(cluster, PairRole.S_VOL)
         network.block(survivor.name, WITNESS)
@@ -135,7 +135,7 @@ async def accept(array: SimulatedArray) -> None:
 
 
 def test_authorised_replacement_is_rebuilt_without_a_command_after_a_restart() -> None:
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         lost, survivor = lost_and_survivor(cluster, PairRole.P_VOL)
         lost.kill(power=True)
         await asyncio.sleep(2.5)  # the tiebreak is still running
@@ -151,7 +151,7 @@ def test_authorised_replacement_is_rebuilt_without_a_command_after_a_restart() -
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("PAIRVOL_REPLACEMENT_SEEDS", "4"))))
 def test_repeated_resync_completes_after_either_array_is_killed(seed: int) -> None:
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         random = cluster.sites.random
         lost, survivor = random.sample(cluster.sites.arrays, 2)
         await rebuild_machine(lost)
@@ -173,7 +173,7 @@ def test_repeated_resync_completes_after_either_array_is_killed(seed: int) -> No
 def test_stale_survivor_becomes_the_source_only_by_force_at_either_site() -> None:
     """The empty array has the P-VOL, and so leads the resync, although only the survivor knows that it is stale."""
 
-    async def script(cluster: StretchedCluster) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
         lost, survivor = lost_and_survivor(cluster, PairRole.P_VOL)
         assert (await cluster.operator.run(lost, f"pair split {DATA}")).status == 0
         await next(host for host in cluster.hosts if host.array == lost.name).complete(Kind.WRITE, DATA, lost.name)

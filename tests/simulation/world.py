@@ -2,16 +2,16 @@
 
 from collections.abc import Awaitable, Callable
 
+from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.active_passive import ActivePassiveCluster
 from tests.simulation.arrays import substituted
 from tests.simulation.features import Features, draw_features
 from tests.simulation.promises import checking_promises
 from tests.simulation.run import Result, run_until_violation, summarize_run, surroundings
 from tests.simulation.sites import Sites
-from tests.simulation.stretched import StretchedCluster
 from tests.simulation.user_snapshots import UserSnapshots
 
-Script = Callable[[StretchedCluster], Awaitable[None]]
+Script = Callable[[ActiveActiveCluster], Awaitable[None]]
 """A fixed sequence of faults, for situations that random seeds rarely produce."""
 
 
@@ -30,7 +30,7 @@ def run_seed(
     journal includes the arrays' and shims' INFO and WARNING log lines.
     """
     sites = Sites(seed, features or draw_features(seed))
-    cluster = StretchedCluster(sites) if sites.features.is_stretched else ActivePassiveCluster(sites)
+    cluster = ActiveActiveCluster(sites) if sites.features.is_active_active else ActivePassiveCluster(sites)
     journal = sites.journal
 
     async def scenario() -> None:
@@ -40,7 +40,7 @@ def run_seed(
         await cluster.start()
         if sites.features.has_snapshots:
             UserSnapshots(sites, seed).start()
-        await (script(cluster) if script and isinstance(cluster, StretchedCluster) else cluster.inject_faults())
+        await (script(cluster) if script and isinstance(cluster, ActiveActiveCluster) else cluster.inject_faults())
         await cluster.finish()
 
     with substituted(sites.random), checking_promises(sites), surroundings(sites, seed, verbose=verbose):

@@ -50,7 +50,7 @@ _MAX_OPTIONS = 5
 _TYPE_NOTES = {int: " (integer)", list: " (list)", object: " (string or list)"}
 _HOST_VISIBLE_TIMEOUTS = {
     "PEER_TIMEOUT_SECONDS": "Silence after which an array closes the link",
-    "STRETCHED_PEER_TIMEOUT_SECONDS": "The same, with active/active volumes",
+    "ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS": "The same, with active/active volumes",
     "LINK_FLAP_SECONDS": "Delay from a link loss to the primary's tiebreak",
     "P_VOL_HEAD_START_SECONDS": "Further delay at the secondary",
     "WITNESS_REQUEST_TIMEOUT_SECONDS": "Limit for one request to the witness",

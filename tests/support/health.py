@@ -18,7 +18,7 @@ P_VOL = PairStatus(
 def health_of(status: PairStatus) -> Health:
     """Return the health of an array whose only pair has ``status``, and which has no report from its peer."""
     service = Service.REFUSED if status.host_service is HostService.NONE else Service[status.host_service.name]
-    if status.role is PairRole.S_VOL and not status.is_stretched and service is not Service.READ_WRITE:
+    if status.role is PairRole.S_VOL and not status.is_active_active and service is not Service.READ_WRITE:
         service = Service.STANDBY
     site = SiteFacts(
         "",

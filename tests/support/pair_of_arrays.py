@@ -189,7 +189,7 @@ class PairOfManagedVolumes(PairOfArrays):
         for array in (self.a, self.b):
             file = array.state / str((pair.backends or {}).get(array.site, {}).get("file", pair.file_name))
             await manage(array.state, "volume add", name=pair.name, size=pair.size, lun=lun, file=str(file))
-        mode = {"mode": "active/active"} if pair.stretched else {"mode": "active/passive", "fence": pair.fence}
+        mode = {"mode": "active/active"} if pair.active_active else {"mode": "active/passive", "fence": pair.fence}
         await manage(self.a.state, "volume add", name=pair.name, group=pair.group or None, **mode)
         self.pairs = (*self.pairs, pair)
         await self.mirroring(lun)

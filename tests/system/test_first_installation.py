@@ -1,4 +1,4 @@
-"""From three empty network namespaces to a stretched volume with TLS and CHAP that a host writes, without an editor."""
+"""From three empty namespaces to an active/active volume with TLS and CHAP that a host writes, without an editor."""
 
 import json
 import sys

@@ -36,19 +36,19 @@ _TRANSIENT_REFUSALS = (Refusal.BUSY, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.
 class RestoredPairs:
     """The pairs ``restored``, which are of one group and may be none, during one restore.
 
-    ``controls`` also has the other members of a stretched group, because its P-VOLs move and fail over together.
+    ``controls`` also has the other members of an active/active group, because its P-VOLs move and fail over together.
     """
 
     def __init__(self, restored: Sequence[PairControl], group: Sequence[PairControl]) -> None:
         self._restored = restored
         paired = [each for each in restored if each.replica.role is not PairRole.SMPL]
-        is_stretched = any(each.replica.identity.is_stretched for each in paired)
+        is_active_active = any(each.replica.identity.is_active_active for each in paired)
         others = [each for each in group if each.replica.is_member and each not in paired]
         self.paired = paired
-        self.controls = paired + others if is_stretched else paired
+        self.controls = paired + others if is_active_active else paired
         self._armed = [each for each in self.controls if _should_arm(each.replica)]
         """The quorum disks that the resync arms again."""
-        self._is_whole_group = is_stretched or not others
+        self._is_whole_group = is_active_active or not others
         self.to_resync: Sequence[PairControl] = ()
         """The pairs to resync if the restore is refused. Those that were split before stay split."""
 
@@ -166,15 +166,15 @@ class RestoredPairs:
     async def copy_from_peer(self, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Start the resync of the connected replicas that :meth:`mark_damaged` has marked. Raises UserError.
 
-        A stretched group moves to the peer if it can as a whole, so that its hosts do not depend on the local disk.
-        The peer does not learn of the marks, and so copies only the dirty regions.
+        An active/active group moves to the peer if it can as a whole, so that its hosts do not depend on the local
+        disk. The peer does not learn of the marks, and so copies only the dirty regions.
         """
         is_whole = self._is_whole_group and self.paired == self.controls
         for control in self.paired:
             replica, deadline = control.replica, control.replica.peer.clock() + SETTLE_SECONDS
             while replica.is_rolled_back and replica.is_connected:
                 is_p_vol, epoch = replica.role is PairRole.P_VOL, replica.record.committed.epoch
-                moves = is_p_vol and is_whole and replica.identity.is_stretched
+                moves = is_p_vol and is_whole and replica.identity.is_active_active
                 request = PairRequest(
                     PairVerb.SWAP_RECOVER if moves else PairVerb.RECOVER,
                     replica.identity.peer_serial if moves else control.serial,

@@ -114,7 +114,7 @@ class Restores:
         for volume in self._volumes.values():
             if volume.control and volume.control.replica.record.pending_restore and not volume.unit.is_restoring:
                 group = volume.control.group
-                by_group.setdefault((group.name, group.is_stretched), []).append(volume.name)
+                by_group.setdefault((group.name, group.is_active_active), []).append(volume.name)
         for pairs in map(self.find_pairs, by_group.values()):
             self._start_resync(pairs, pairs.controls)
 

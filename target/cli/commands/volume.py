@@ -41,7 +41,7 @@ from target.pair_control.exit_codes import NOT_REACHED, OK
 from target.volumes.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"
-_REPLACED_OPTIONS = {"--stretched": "--active-active", "--replicated": "--active-passive", "--mode": _MODES}
+_REPLACED_OPTIONS = {"--active-active": "--active-active", "--replicated": "--active-passive", "--mode": _MODES}
 _SIZE_ADVICE = dict.fromkeys(("--size", SURPLUS_WORD), "one name, and then the size as one word, such as db 64M")
 _TEST_SETTING_ADVICE = {
     f"--{name}": f"the setting {name} of pairvol serve --volume, or of a [[volumes]] section"
@@ -88,7 +88,7 @@ example:
 def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:
     modes = parser.add_mutually_exclusive_group()
     for mode, text in (
-        (Mode.STRETCHED, "at both sites, which both serve hosts"),
+        (Mode.ACTIVE_ACTIVE, "at both sites, which both serve hosts"),
         (Mode.REPLICATED, "at both sites, of which only the primary serves hosts"),
         (Mode.LOCAL, "at this site only"),
     ):

@@ -109,7 +109,7 @@ async def _confirm_primary(volume: ServedVolume) -> bool:
     if volume.control is None or (replica := volume.control.replica).role is PairRole.SMPL:
         return True
     epoch = replica.record.committed
-    was_handed_over = replica.identity.is_stretched and epoch.state is PairState.PSUE
+    was_handed_over = replica.identity.is_active_active and epoch.state is PairState.PSUE
     if was_handed_over or epoch.superseded == replica.identity.peer_serial:
         return True
     await replica.confirm_epoch()  # after a pause, only a round trip shows that the link is down

@@ -104,7 +104,7 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
             "the array's --access options replace all other rules", fix="move them to its configuration file"
         )
     known = (volume for volume in config.volumes if volume.lun in units and volume.backup is None)
-    passive = {pair.volume for pair in config.pairs if not pair.is_stretched}
+    passive = {pair.volume for pair in config.pairs if not pair.is_active_active}
     volumes = tuple(
         HostVolume(each.name, each.lun, units[each.lun].identity.linux_wwid, each.quorum and each.name in passive)
         for each in known

@@ -293,7 +293,7 @@ def _predict_split(replica: Replica) -> int:
 
 
 def _is_passive(replica: Replica) -> bool:
-    return replica.role is PairRole.S_VOL and not replica.identity.is_stretched
+    return replica.role is PairRole.S_VOL and not replica.identity.is_active_active
 
 
 async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Restoration) -> list[str]:

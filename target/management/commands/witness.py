@@ -108,9 +108,9 @@ async def plan_removal(context: Context, request: Request) -> Plan:
     if config.witness is None:
         return Plan()
     await context.run(check_not_hand_written, request)
-    stretched = ", ".join(pair.volume for pair in config.pairs if pair.is_stretched)
-    loss = Loss(LossKind.REDUNDANCY, f"{stretched} would no longer fail over automatically")
-    return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if stretched else ())
+    active_active = ", ".join(pair.volume for pair in config.pairs if pair.is_active_active)
+    loss = Loss(LossKind.REDUNDANCY, f"{active_active} would no longer fail over automatically")
+    return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if active_active else ())
 
 
 @step("witness.check", is_read_only=True)

@@ -138,7 +138,7 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
         return VolumeHealth(
             volume.name, volume.lun, volume.size_bytes, "local", "", volume.group, (volume.service,), state
         )
-    kind = "active/active" if status.is_stretched else "active/passive"
+    kind = "active/active" if status.is_active_active else "active/passive"
     return VolumeHealth(
         volume.name,
         volume.lun,

@@ -130,7 +130,7 @@ class VolumeFacts(Message, frozen=True):
     has_snapshots: bool = False
     """True if an operator's snapshot of the volume is valid at this site."""
     hosts: tuple[str, ...] = ()
-    """For a stretched pair, the logged-in initiators that have identified or used the LU at this site."""
+    """For an active/active pair, the logged-in initiators that have identified or used the LU at this site."""
     single_site_hosts: tuple[str, ...] = ()
     """Those ``hosts`` that the connected peer has lacked for longer than a login or a reconnection takes."""
     has_taken_over: bool = False
@@ -216,7 +216,7 @@ class EndpointFacts(Message, frozen=True):
 
 
 class WitnessFacts(Message, frozen=True):
-    """The witness as one array sees it. The array polls it only if ``is_needed``, that is, for stretched pairs."""
+    """The witness as one array sees it. The array polls it only if ``is_needed``, that is, for active/active pairs."""
 
     is_needed: bool = False
     is_usable: bool = False

@@ -115,7 +115,7 @@ def _format_resync(members: Sequence[PairStatus], group: Sequence[PairStatus], s
         each.role is first.role and (each.selector in needs_incomplete or each.replication_state in MIRRORED_STATES)
         for each in paired
     )
-    if is_uniform and (paired[1:] or first.is_stretched):
+    if is_uniform and (paired[1:] or first.is_active_active):
         return format_resync_command(first.group_name, argument, is_incomplete=any(needs_incomplete.values()))
     # The members that await the choice come last, because the automatic resync of the others waits for them.
     names = (each.selector for each in sorted(members, key=awaits_choice))

@@ -1,4 +1,4 @@
-"""The findings on hosts that would lose a stretched volume with one site, although the volume itself fails over."""
+"""The findings on hosts that would lose an active/active volume with one site, although it fails over."""
 
 from collections.abc import Collection, Iterator, Sequence
 from fnmatch import fnmatchcase
@@ -9,13 +9,15 @@ from target.model.health.volume_view import VolumeView
 
 
 def check_hosts(views: Sequence[VolumeView], local: SiteFacts, peer: SiteFacts | None) -> Iterator[Finding]:
-    """Yield a finding for each stretched volume and each host that only one site admits to it, or serves it to."""
-    stretched = [(view, view.remote) for view in views if view.status and view.status.is_stretched and view.remote]
-    if peer is None or not stretched:
+    """Yield a finding for each active/active volume and each host that only one site admits to it, or serves it to."""
+    active_active = [
+        (view, view.remote) for view in views if view.status and view.status.is_active_active and view.remote
+    ]
+    if peer is None or not active_active:
         return
     from_here = _compare_rules(local, peer)
     from_peer = {name: (there, here) for name, (here, there) in from_here.items()}
-    for view, remote in stretched:
+    for view, remote in active_active:
         yield from _check_replica(view, view.site, view.peer, view.volume, remote, from_here)
         yield from _check_replica(view, view.peer, view.site, remote, view.volume, from_peer)
 

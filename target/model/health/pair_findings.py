@@ -47,7 +47,7 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
 
 
 def check_protection(view: VolumeView) -> Iterator[Finding]:
-    """Yield a finding if a stretched pair in PAIR would not survive the loss of a site."""
+    """Yield a finding if an active/active pair in PAIR would not survive the loss of a site."""
     status = view.status
     if status is None or status.state is not PairState.PAIR or not view.link.is_up:
         return
@@ -79,7 +79,7 @@ def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
         name = view.volume.name
         fixes = [Fix("If that lasts, repeat it, or run", f"pairvol volume remove {name}")]
         if verb is VolumeVerb.SET:  # the volume is in use, and has lost its mode and its group with its pair
-            modes = Mode.STRETCHED, Mode.REPLICATED
+            modes = Mode.ACTIVE_ACTIVE, Mode.REPLICATED
             fixes = [Fix(f"To make it {mode}", f"pairvol volume set {name} {mode.option}") for mode in modes]
         yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairvol volume {verb} has not finished", "", *fixes)
 
@@ -140,7 +140,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
         detail += ", and a new WWID can make the hosts at both sites rescan"
-    if status.is_stretched and view.has(StatusFlag.LINK_UP) and view.volume.service is Service.READ_WRITE:
+    if status.is_active_active and view.has(StatusFlag.LINK_UP) and view.volume.service is Service.READ_WRITE:
         detail += (
             f". Hosts at both sites now use the data of {status.site_of('p')}, so choosing {status.site_of('s')} also"
             " discards what they write now"
@@ -219,7 +219,7 @@ def _name_split(view: VolumeView, status: PairStatus) -> str:
     split = status.role, PairState.PSUS, status.flags & StatusFlag.S_VOL_WRITABLE
     others = [each for each in view.group if each.pair_name != status.pair_name and not each.is_armed_mirror]
     is_whole = all((each.role, each.state, each.flags & StatusFlag.S_VOL_WRITABLE) == split for each in others)
-    return status.group_name if status.is_stretched or (others and is_whole) else status.selector
+    return status.group_name if status.is_active_active or (others and is_whole) else status.selector
 
 
 def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:

@@ -146,7 +146,11 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
         is_other_stale = view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED)
     losses = ["the snapshots there"] if volume is not None and volume.has_snapshots else []
     losses += [f"the writes that {other} lacks"] if is_other_stale else []
-    if view.status is not None and find_resync_tear([view.status], view.group, other) and not view.status.is_stretched:
+    if (
+        view.status is not None
+        and find_resync_tear([view.status], view.group, other)
+        and not view.status.is_active_active
+    ):
         losses.append(f"the consistency of group {view.status.group_name}")
     condition = f"If the disk at {site} is lost"
     if losses:

@@ -78,7 +78,7 @@ class VolumeView:
     def peer_service(self) -> Service:
         """The service at the peer's replica."""
         if (status := self.status) is not None and self.is_replicating:
-            return Service.READ_WRITE if status.is_stretched or status.role is PairRole.S_VOL else Service.STANDBY
+            return Service.READ_WRITE if status.is_active_active or status.role is PairRole.S_VOL else Service.STANDBY
         if self.remote is None or (self.has(StatusFlag.LINK_UP) and self.remote.service is Service.OFFLINE):
             return Service.UNKNOWN
         return self.remote.service

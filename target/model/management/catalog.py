@@ -39,7 +39,7 @@ class Mode(StrEnum):
 
     LOCAL = "local"
     REPLICATED = "active/passive"
-    STRETCHED = "active/active"
+    ACTIVE_ACTIVE = "active/active"
 
     @property
     def option(self) -> str:

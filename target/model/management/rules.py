@@ -139,7 +139,7 @@ def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[
         yield Conflict(
             InstallationRule.LIMIT, name, text, "choose another --group", (_suggest_leaving(site, replicated[-1]),)
         )
-    if {Mode.REPLICATED, Mode.STRETCHED} <= group.modes:
+    if {Mode.REPLICATED, Mode.ACTIVE_ACTIVE} <= group.modes:
         text = f"group {name} cannot have both active/active and active/passive volumes"
         others = tuple(_suggest_leaving(site, each) for each in replicated if each.mode is not replicated[0].mode)
         yield Conflict(InstallationRule.GROUP_MODE, name, text, "use the mode of the group, or another --group", others)

@@ -34,7 +34,7 @@ class WitnessSettings(Request, frozen=True):
 
 
 class WitnessResult(Message, frozen=True):
-    """The witness's URLs, the protected stretched pairs, and the reason for each other stretched pair, by name."""
+    """The witness's URLs, the protected active/active pairs, and the reason for each unprotected one, by name."""
 
     endpoints: tuple[str, ...]
     protected: tuple[str, ...]

@@ -55,18 +55,18 @@ class PairAssembly:
     wait_for: WaitWithTimeout[Any]
     run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]
     find_group: Callable[[str, bool], PairGroup | None]
-    """Returns the consistency group of a name and a mode (True if stretched), or None if it has no pairs."""
+    """Returns the consistency group of a name and a mode (True if active/active), or None if it has no pairs."""
     on_regrouped: Callable[[], Awaitable[None]]
     """Enables failover for any new group, and advertises the pairs. It is awaited after a pair has changed groups."""
 
-    def get_group(self, name: str, is_stretched: bool) -> PairGroup:
+    def get_group(self, name: str, is_active_active: bool) -> PairGroup:
         """Return the consistency group ``name`` for pairs of one mode, which is created if it has no pairs."""
-        return self.find_group(name, is_stretched) or self.create_group(name, is_stretched)
+        return self.find_group(name, is_active_active) or self.create_group(name, is_active_active)
 
-    def create_group(self, name: str, is_stretched: bool) -> PairGroup:
+    def create_group(self, name: str, is_active_active: bool) -> PairGroup:
         """Return a new, empty consistency group."""
         return PairGroup(
-            name, is_stretched, self.store, self.snapshots, self.wait_for, self.now, self.sleep, self.resync_queue
+            name, is_active_active, self.store, self.snapshots, self.wait_for, self.now, self.sleep, self.resync_queue
         )
 
     def create_pair(
@@ -87,7 +87,7 @@ class PairAssembly:
         while the unit is sanitized, formatted or restored. ``on_changed`` is called after the pair's state has changed.
         """
         server = self.server
-        group = self.get_group((record.settings or identity).group, identity.is_stretched)
+        group = self.get_group((record.settings or identity).group, identity.is_active_active)
         hooks = ReplicaHooks(
             is_busy=lambda: unit.operation is not None or unit.is_restoring or is_busy(replica),
             has_peer_paths=self._has_peer_paths,

@@ -4,8 +4,9 @@ If only one replica can have data that the other lacks (¶31), the dirty regions
 operator is needed if both replicas were written, if one was rolled back, or if a disk has lost writes. The other
 members of its group then wait too, because a resync would destroy their part of the data that the operator may choose.
 
-Stretched pairs also retry with exponential backoff, even if the destination's disk has failed. No event signals that a
-disk has been repaired or has free space again, and until the resync succeeds the pair cannot survive a site loss.
+Active/active pairs also retry with exponential backoff, even if the destination's disk has failed. No event signals
+that a disk has been repaired or has free space again, and until the resync succeeds the pair cannot survive a site
+loss.
 
 Groups take turns (``resync_queue``), unless they have a quorum volume or their hosts cannot write until the resync.
 """
@@ -160,7 +161,7 @@ class AutoResync:
         self._requests.tasks.add(create_task(self._recover()))
 
     async def retry_forever(self) -> None:
-        """Retry the resync of suspended stretched pairs with exponential backoff, until cancelled."""
+        """Retry the resync of suspended active/active pairs with exponential backoff, until cancelled."""
         while True:
             await self._changes.wait_until(self._has_suspended_pair)
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)

@@ -161,8 +161,8 @@ class PairControl:
 
     @property
     def replicates_reserve(self) -> bool:
-        """True if a SCSI-2 RESERVE is replicated to the peer, as it is for stretched pairs."""
-        return self.replica.identity.is_stretched
+        """True if a SCSI-2 RESERVE is replicated to the peer, as it is for active/active pairs."""
+        return self.replica.identity.is_active_active
 
     @property
     def is_quorum(self) -> bool:
@@ -211,7 +211,7 @@ class PairControl:
 
     @property
     def peer_heartbeat(self) -> int | None:
-        """The sequence number of the peer's latest heartbeat, or None unless the pair is stretched."""
+        """The sequence number of the peer's latest heartbeat, or None unless the pair is active/active."""
         return None if self.replica.peer.heartbeat is None else self.replica.peer.heartbeat.last_received
 
     def try_admit_write(self, length_bytes: int) -> bool:
@@ -416,7 +416,7 @@ class PairControl:
             identity.group,
             identity.fence,
             identity.volume_id,
-            identity.is_stretched,
+            identity.is_active_active,
             identity.uses_leases,
             identity.is_thin,
             identity.physical_block_length,

@@ -107,7 +107,7 @@ class FirstContact:
             self.use_witness()
 
     def use_witness(self) -> None:
-        """Start consulting the witness, because the array has a stretched pair. Further calls do nothing."""
+        """Start consulting the witness, because the array has an active/active pair. Further calls do nothing."""
         if self._consulting is None:
             self._consulting = create_task(self._consult_witness())
             self._tasks.add(self._consulting)

@@ -34,7 +34,7 @@ from target.snapshots.array_snapshots import ArraySnapshots
 
 
 class GroupTiebreak(Tiebreaker, Protocol):
-    """The interface of a stretched group's tiebreak, which selects the surviving array after a link loss."""
+    """The interface of an active/active group's tiebreak, which selects the surviving array after a link loss."""
 
     @property
     def problem(self) -> str:
@@ -67,7 +67,7 @@ class PairGroup:
     def __init__(
         self,
         name: str,
-        is_stretched: bool,
+        is_active_active: bool,
         store: RecordStore,
         snapshots: ArraySnapshots,
         wait_for: WaitWithTimeout[Any],
@@ -76,7 +76,7 @@ class PairGroup:
         resync_queue: ResyncQueue,
     ) -> None:
         self.name = name
-        self.is_stretched = is_stretched
+        self.is_active_active = is_active_active
         self.replicas = ReplicaGroup(name, store, now, self)
         self.wait_for = wait_for
         self.pairs: dict[str, Pair] = {}
@@ -181,7 +181,7 @@ class PairGroup:
         raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)
 
     async def hand_over(self) -> bool:
-        """Let the peer continue alone with the P-VOLs of this stretched group, without the witness.
+        """Let the peer continue alone with the P-VOLs of this active/active group, without the witness.
 
         One two-phase commit both moves the P-VOLs and ends mirroring, so the peer stays failover-ready until it has
         taken over. Returns False if no pair is in PAIR or the commit fails.

@@ -67,7 +67,9 @@ class Handshake:
         groups = {each.group for each in (replica.settings, replica.record.prepared_settings) if each is not None}
         if peer is None:
             return False
-        return peer.stretched != replica.identity.is_stretched or {*groups, peer.present_group} != {replica.group.name}
+        return peer.active_active != replica.identity.is_active_active or {*groups, peer.present_group} != {
+            replica.group.name
+        }
 
     def on_link_up(self, advertised: AdvertisedPair | None) -> None:
         """Begin the handshake: check that the peer's volume matches the local one.
@@ -145,7 +147,7 @@ class Handshake:
             ("physical", physical, peer.physical or peer.block_length),
             ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.thin))),
             ("quorum", identity.is_quorum, peer.quorum),
-            ("active_active", identity.is_stretched, peer.stretched),
+            ("active_active", identity.is_active_active, peer.active_active),
             ("reads", *("lease" if each else "confirmed" for each in leases)),
         ):
             if local != remote:

@@ -149,13 +149,14 @@ class Requests:
         """Determine the pairs that ``request`` affects: the pair of ``replica``, or its whole consistency group.
 
         The whole group is affected by a group request, and by a swap that claims the group's only quorum volume. So it
-        is by the swap of a failover-ready pair and by the takeover of a stretched pair, because one arbiter decides for
-        the group and its P-VOLs stay together. A takeover that restores a resync image affects all pairs of that image.
+        is by the swap of a failover-ready pair and by the takeover of an active/active pair, because one arbiter
+        decides for the group and its P-VOLs stay together. A takeover that restores a resync image affects all pairs of
+        that image.
         """
         quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
         follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
         follow = follow or is_swap_in_pair(replica.record, request)
-        follow = follow or (request.verb is PairVerb.TAKEOVER and replica.identity.is_stretched)
+        follow = follow or (request.verb is PairVerb.TAKEOVER and replica.identity.is_active_active)
         scope = self._replicas if request.group or follow else {replica.identity.name: replica}
         images, number = self._replicas.images, replica.record.image
         if (
@@ -211,8 +212,8 @@ class Requests:
             raise PairRefused(Refusal.NO_VOTE, f"timed out after {COMMIT_TIMEOUT_SECONDS:g} s") from None
 
     def _hold_hosts(self, change: _Change) -> HostHold:
-        """Return the hold for a planned change of stretched pairs. For any other change it holds nothing."""
-        is_planned = change.request.verb is PairVerb.SWAP_RESYNC and change.replica.identity.is_stretched
+        """Return the hold for a planned change of active/active pairs. For any other change it holds nothing."""
+        is_planned = change.request.verb is PairVerb.SWAP_RESYNC and change.replica.identity.is_active_active
         return HostHold([self._pairs[name].unit for name in change.names] if is_planned else (), self._wait_for)
 
     # Forwarding between the arrays
@@ -349,13 +350,13 @@ class Requests:
                 quorum=identity.is_won_by_claim,
                 p_vol_written=replica.has_unsynced_data,
                 volume_ids=replica.volume_ids,
-                joins_group=identity.is_stretched and any(each.is_member for each in self._replicas.values()),
+                joins_group=identity.is_active_active and any(each.is_member for each in self._replicas.values()),
                 # The verbs of Figure 4 name no source, and a claim must not take the disk from its host.
                 renews_wwid=asked.good_side is not Side.NONE
                 and asked.claim is None
                 and replica.needs_new_wwid(asked.good_side),
                 settings=identity.settings,
-                is_stretched=identity.is_stretched,
+                is_active_active=identity.is_active_active,
             )
 
         return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
@@ -540,7 +541,7 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
 def _forced_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
     identity, number = replica.identity, replica.next_standalone_epoch
     serials = identity.serial, identity.peer_serial
-    return make_forced_epoch(replica.record, value, number, serials, stretched=identity.is_stretched)
+    return make_forced_epoch(replica.record, value, number, serials, active_active=identity.is_active_active)
 
 
 def _standalone_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:

@@ -207,7 +207,7 @@ class PairReservations:
     async def _submit(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         """Lead or forward a PR OUT request once. Raises PairRefused with BUSY if it can be submitted again.
 
-        On a stretched pair, a PR OUT that a failure leaves in doubt is held until its outcome is known, because a
+        On an active/active pair, a PR OUT that a failure leaves in doubt is held until its outcome is known, because a
         repeated REGISTER or PREEMPT would conflict with its own effect. Raises OutcomeUnknown if that fails.
         """
         replica, key = self._replica, (request.requester, request.tag)
@@ -220,7 +220,9 @@ class PairReservations:
                 is_in_doubt = error.refusal is Refusal.NO_VOTE
             else:
                 is_in_doubt = not leads or self.record.prepared is not None or self._local_requests.get(key) is not None
-            if not (is_in_doubt and replica.identity.is_stretched) or isinstance(request.service_action, Scsi2Action):
+            if not (is_in_doubt and replica.identity.is_active_active) or isinstance(
+                request.service_action, Scsi2Action
+            ):
                 raise
             if not isinstance(error, HoldTimedOut):  # a second hold would outlast the host's timeout
                 with suppress(CheckCondition, PairRefused, VolumeError):

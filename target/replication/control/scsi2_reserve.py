@@ -1,4 +1,4 @@
-"""Implicit release of a SCSI-2 reservation on a stretched pair, after a session loss or a reset (SPC-2 5.5.1). [C]
+"""Implicit release of a SCSI-2 reservation on an active/active pair, after a session loss or a reset (SPC-2 5.5.1). [C]
 
 The holder is part of the replicated reservation state, without a key. The array that had the holder's session releases
 the reservation when the session ends. If that array is lost, the survivor releases it when the first host conflicts

@@ -70,7 +70,7 @@ class SettingsChange:
     def can_enter(self, group: str) -> bool:
         """Return False if a move to ``group`` would now leave the pair without an arbiter."""
         replica = self._replica
-        if not replica.identity.is_stretched or group == replica.settings.group:
+        if not replica.identity.is_active_active or group == replica.settings.group:
             return True
         target = self._get_group(group, True).replicas
         return bool(target.shared_arbiter) or not any(each.is_member or each.is_joining for each in target.values())
@@ -147,7 +147,7 @@ class SettingsChange:
         """Move the pair between the objects of two groups, in one step. The caller holds the pair's locks."""
         replica = self._replica
         old = self.group
-        new = self._get_group(replica.settings.group, replica.identity.is_stretched)
+        new = self._get_group(replica.settings.group, replica.identity.is_active_active)
         log.info("pair %s: consistency group %s -> %s", replica.identity.name, old.name, new.name)
         old.remove(replica.identity.name)
         self.group = new

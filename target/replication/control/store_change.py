@@ -54,7 +54,7 @@ def has_own_writes(record: PairRecord, serial: str, replica: Replica | None) -> 
 
 
 async def hand_over_p_vol(control: PairControl) -> None:
-    """Move the P-VOLs of a stretched group to the peer, if this array has them in PAIR. Raises UserError."""
+    """Move the P-VOLs of an active/active group to the peer, if this array has them in PAIR. Raises UserError."""
     replica = control.replica
     if replica.is_active_active and replica.role is PairRole.P_VOL and not await control.group.hand_over():
         raise UserError(

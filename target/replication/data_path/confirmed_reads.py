@@ -1,4 +1,4 @@
-"""Linearizable reads of a stretched pair, confirmed by the peer as in Raft's ReadIndex. [C]
+"""Linearizable reads of an active/active pair, confirmed by the peer as in Raft's ReadIndex. [C]
 
 An array reads its local replica and then has the peer confirm that it is still in PAIR in the same epoch. This does not
 depend on clocks, which are unreliable on a paused machine. Leases are an optional alternative that does.
@@ -163,9 +163,9 @@ async def check_up_to_date(replica: Replica) -> None:
     """Wait until this array knows every ownership or reservation change that either array has acknowledged.
 
     Call this before reporting the owner or the reservations to a host: the local copy is stale if the peer has taken
-    over. Returns at once unless the pair is stretched. Raises PairRefused or InTransition.
+    over. Returns at once unless the pair is active/active. Raises PairRefused or InTransition.
     """
-    if not replica.identity.is_stretched:
+    if not replica.identity.is_active_active:
         return
     for _ in range(_MAX_CONFIRM_ATTEMPTS):
         await replica.group.wait_for_tiebreak()

@@ -1,4 +1,4 @@
-"""Command forwarding in a stretched pair: the P-VOL's array executes and orders the writes of both sites. [C]
+"""Command forwarding in an active/active pair: the P-VOL's array executes and orders the writes of both sites. [C]
 
 A forwarded command holds neither a range lock nor the write gate at the S-VOL's array. It would otherwise deadlock with
 the replicated write that it causes. WRITE is sent in FORWARD_WRITES (``forwarded_writes``), any other command in
@@ -91,12 +91,12 @@ class CommandForwarder:
         self._incoming_limit = InflightLimit(*_INCOMING_LIMITS)
 
     def must_forward(self, *, writes: bool, flushes: bool = False) -> bool:
-        """Return True at a stretched S-VOL for every write, and for reads unless the pair is in PAIR.
+        """Return True at an active/active S-VOL for every write, and for reads unless the pair is in PAIR.
 
         While the pair is mirroring, the S-VOL's array executes a flush itself, at both replicas in parallel.
         """
         replica = self._replica
-        if not replica.is_stretched_s_vol or (flushes and replica.is_mirror_target):
+        if not replica.is_active_active_s_vol or (flushes and replica.is_mirror_target):
             return False
         return writes or replica.state is not PairState.PAIR
 

@@ -1,4 +1,4 @@
-"""Host writes to the S-VOL of a stretched pair, which take one round trip and cross the link once. [C]
+"""Host writes to the S-VOL of an active/active pair, which take one round trip and cross the link once. [C]
 
 1. The S-VOL's array sends a batch of writes to the P-VOL's array (FORWARD_WRITES), and keeps the data.
 2. That array orders the writes, records their write intent and writes the P-VOL. It then replicates them with FORWARDED

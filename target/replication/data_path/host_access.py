@@ -41,15 +41,15 @@ class AccessCase(Enum):
     OWNER_IN_DOUBT = "P-VOL or unpaired volume, while a change of owner, roles or resync source is in doubt"
     ROLE_IN_DOUBT = "P-VOL, while a role swap is in doubt"
     P_VOL_INCONSISTENT = "P-VOL in PSUE that has not fetched all regions from the S-VOL"
-    P_VOL_YIELDING = "stretched P-VOL with a failed disk, until the S-VOL takes over"
+    P_VOL_YIELDING = "active_active P-VOL with a failed disk, until the S-VOL takes over"
     P_VOL_FENCE_LEVEL = "P-VOL in PSUE whose fence level blocks writes"
     S_VOL = "S-VOL in PAIR or PSUS"
     S_VOL_WRITABLE = "S-VOL in PSUS, split with -rw"
     S_VOL_NOT_CURRENT = "S-VOL in COPY or PSUE"
-    S_VOL_STRETCHED = "stretched S-VOL, while the P-VOL is reachable and has all data"
-    FENCED = "fenced P-VOL of a stretched pair, after the peer took over"
+    S_VOL_ACTIVE_ACTIVE = "active_active S-VOL, while the P-VOL is reachable and has all data"
+    FENCED = "fenced P-VOL of an active/active pair, after the peer took over"
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
-    ROLLED_BACK = "rolled-back replica, or the stretched S-VOL of one"
+    ROLLED_BACK = "rolled-back replica, or the active/active S-VOL of one"
     RESTORING = "replica whose resync image is being restored after a forced takeover"
 
 
@@ -85,7 +85,7 @@ ACCESS_TABLE = {
     AccessCase.S_VOL: AccessVerdicts(Verdict.ALLOW, Verdict.READ_ONLY),
     AccessCase.S_VOL_WRITABLE: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
     AccessCase.S_VOL_NOT_CURRENT: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
-    AccessCase.S_VOL_STRETCHED: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
+    AccessCase.S_VOL_ACTIVE_ACTIVE: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
     AccessCase.FENCED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ISOLATED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ROLLED_BACK: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
@@ -107,8 +107,8 @@ def classify_access(replica: Replica) -> AccessCase:
     if replica.is_isolated:
         return AccessCase.ISOLATED
     if replica.role is PairRole.S_VOL:
-        if replica.is_stretched_s_vol:
-            return _classify_stretched_s_vol(replica)
+        if replica.is_active_active_s_vol:
+            return _classify_active_active_s_vol(replica)
         if replica.state in (PairState.COPY, PairState.PSUE):
             return AccessCase.S_VOL_NOT_CURRENT
         return AccessCase.S_VOL_WRITABLE if replica.record.is_s_vol_writable else AccessCase.S_VOL
@@ -129,17 +129,17 @@ def classify_access(replica: Replica) -> AccessCase:
     return AccessCase.P_VOL_FENCE_LEVEL if stops else AccessCase.P_VOL
 
 
-def _classify_stretched_s_vol(replica: Replica) -> AccessCase:
-    """Return the access case of a stretched S-VOL. Unless it can take over, it is only as usable as the P-VOL."""
+def _classify_active_active_s_vol(replica: Replica) -> AccessCase:
+    """Return the access case of an active/active S-VOL. Unless it can take over, it is only as usable as the P-VOL."""
     record = replica.record
     if replica.is_failover_ready:
-        return AccessCase.S_VOL_STRETCHED
+        return AccessCase.S_VOL_ACTIVE_ACTIVE
     if not replica.is_connected:
         return AccessCase.S_VOL_NOT_CURRENT
     if replica.identity.peer_serial in record.rolled_back:
         return AccessCase.ROLLED_BACK
     is_fetch_interrupted = replica.state is PairState.PSUE and is_copy_target(record, PairRole.P_VOL)
-    return AccessCase.S_VOL_NOT_CURRENT if is_fetch_interrupted else AccessCase.S_VOL_STRETCHED
+    return AccessCase.S_VOL_NOT_CURRENT if is_fetch_interrupted else AccessCase.S_VOL_ACTIVE_ACTIVE
 
 
 def check_current(replica: Replica, access: MediumAccess) -> None:
@@ -153,7 +153,7 @@ def check_current(replica: Replica, access: MediumAccess) -> None:
         return
     if (
         case is AccessCase.S_VOL_NOT_CURRENT
-        and not replica.identity.is_stretched
+        and not replica.identity.is_active_active
         and (replica.identity.is_won_by_claim or (access is MediumAccess.NONE and replica.is_connected))
     ):
         return  # only the data is stale: reservations work over the link, and a claim decides a quorum RESERVE
@@ -204,8 +204,8 @@ def check_unmirrored_write(replica: Replica) -> None:
 async def check_ready(replica: Replica) -> None:
     """Raise CheckCondition if the state of the pair could make a READ fail (TEST UNIT READY, SPC-4 6.47).
 
-    Like a READ, this waits for a tiebreak or a pair change, and a stretched replica has the peer confirm that it has
-    not taken over. Raises InTransition if the pair is too busy for that.
+    Like a READ, this waits for a tiebreak or a pair change, and an active/active replica has the peer confirm that it
+    has not taken over. Raises InTransition if the pair is too busy for that.
     """
     if _is_readable(replica):
         try:

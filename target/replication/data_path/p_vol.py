@@ -120,7 +120,7 @@ class PrimaryVolume:
             for start in skipped:
                 if offset_bytes - SKIP_BYTES < start < offset_bytes + length_bytes:
                     raise MediumFailure(_PEER_CANNOT_READ, offset_bytes=max(start, offset_bytes))
-            if not (replica.is_fetching and replica.identity.is_stretched):
+            if not (replica.is_fetching and replica.identity.is_active_active):
                 break
             data = await self._read_fetched(offset_bytes, length_bytes, skipped)
             if data is not None:

@@ -117,7 +117,7 @@ class PairedVolume:
         data = await self._read_confirmed(self._secondary.read_repair.read, offset_bytes, length_bytes)
         if data is not None:
             return data
-        if replica.is_stretched_s_vol:
+        if replica.is_active_active_s_vol:
             raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
         if replica.is_fenced or replica.group.is_yielding:
             check_read(replica)
@@ -146,7 +146,7 @@ class PairedVolume:
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
     ) -> bool:
-        """Start replicated writes: a P-VOL mirrors them to the peer, and a stretched S-VOL forwards them."""
+        """Start replicated writes: a P-VOL mirrors them to the peer, and an active/active S-VOL forwards them."""
         replica, length = self._replica, sum(map(len, map(_DATA, writes)))
         if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(length):
             return False
@@ -218,7 +218,7 @@ class PairedVolume:
                 return
             if was_paired:
                 self._check_wwid_kept()
-            if replica.is_stretched_s_vol:
+            if replica.is_active_active_s_vol:
                 raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
             check_write(replica)
             if role is PairRole.S_VOL:

@@ -1,4 +1,4 @@
-"""Read repair for stretched pairs: blocks that the local disk cannot read are served from the peer. [C]
+"""Read repair for active/active pairs: blocks that the local disk cannot read are served from the peer. [C]
 
 The blocks are then rewritten, because most disks remap a bad block on a write. If that write fails too, the disk counts
 as failed and the pair continues without it.

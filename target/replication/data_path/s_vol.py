@@ -201,9 +201,9 @@ class SecondaryVolume:
         It bypasses the write gate. Waiting there would deadlock, because a pair change waits for that flush.
         """
         replica = self._replica
-        # A stretched P-VOL has the writes of the hosts at both arrays, even just after mirroring has stopped.
+        # An active/active P-VOL has the writes of the hosts at both arrays, even just after mirroring has stopped.
         has_all = replica.state in MIRRORED_STATES or (
-            replica.identity.is_stretched and not (replica.is_fenced or replica.is_fetching)
+            replica.identity.is_active_active and not (replica.is_fenced or replica.is_fetching)
         )
         if frame.epoch != replica.record.committed.epoch or not has_all:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
@@ -348,8 +348,8 @@ class SecondaryVolume:
         """Handle a host's flush at an S-VOL that is not writable locally. While mirroring, flush both replicas.
 
         The host's writes through its P-VOL path may still be in that array's cache. If the P-VOL cannot be flushed from
-        here, a stretched pair raises InTransition, and a host with a path to the P-VOL gets CheckCondition so that it
-        switches paths. A host without such a path has not written, so its flush succeeds.
+        here, an active/active pair raises InTransition, and a host with a path to the P-VOL gets CheckCondition so that
+        it switches paths. A host without such a path has not written, so its flush succeeds.
 
         Waiting flushes share one FLUSH frame and one local flush (group commit).
         """
@@ -363,13 +363,13 @@ class SecondaryVolume:
         try:
             await replica.flush()
         except VolumeError:
-            if not replica.identity.is_stretched:
-                raise  # a stretched S-VOL is now suspended, and the P-VOL has all of the host's writes
+            if not replica.identity.is_active_active:
+                raise  # an active/active S-VOL is now suspended, and the P-VOL has all of the host's writes
         if peer_flush is not None:
             with suppress(LinkDown):
                 if (await peer_flush).flags == Answer.DONE:
                     return group
-        if replica.identity.is_stretched:  # the host may have written through this array too
+        if replica.identity.is_active_active:  # the host may have written through this array too
             raise InTransition(f"{replica.sites.peer} cannot flush the primary at the moment")
         if replica.hooks.has_peer_paths():
             raise write_rejection(replica)

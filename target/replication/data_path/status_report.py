@@ -80,7 +80,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         copy_rate=replica.copy.throttle.bytes_per_second,
         arbiter=replica.current.arbiter if committed.arbiter else Arbiter.NONE,  # not one that is only prepared
         protection=replica.protection if of_group is None else replica.derive_protection(of_group),
-        is_stretched=identity.is_stretched,
+        is_active_active=identity.is_active_active,
         host_service=get_host_service(replica),
         is_isolated=replica.group.is_isolated,
         is_armed_mirror=replica.record.visible_state is not replica.state,
@@ -118,11 +118,11 @@ def _find_differences(replica: Replica) -> CopyReport | None:
 
 
 def _reported_state(replica: Replica) -> PairState:
-    """Return the pair state for operators. A stretched pair shows COPY until its first arbiter is committed.
+    """Return the pair state for operators. An active/active pair shows COPY until its first arbiter is committed.
 
     Operators and scripts take PAIR as the signal that an array may be stopped or restarted.
     """
-    is_pending = replica.identity.is_stretched and replica.is_connected and not replica.record.committed.arbiter
+    is_pending = replica.identity.is_active_active and replica.is_connected and not replica.record.committed.arbiter
     return PairState.COPY if is_pending and replica.state is PairState.PAIR else replica.record.visible_state
 
 

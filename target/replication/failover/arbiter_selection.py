@@ -1,4 +1,4 @@
-"""Arbiter selection: the arrays of a stretched group agree in advance on how to break a tie. [C]
+"""Arbiter selection: the arrays of an active/active group agree in advance on how to break a tie. [C]
 
 The arbiter is either a fresh register at the witness or the P-VOL's array. It is part of the pair's epoch, so it
 changes only by two-phase commit while the pairs are in PAIR. An array never chooses the arbiter on its own during a

@@ -1,16 +1,16 @@
-"""Failover monitor: starts and owns the tasks that let a stretched pair survive the loss of one array. [C]
+"""Failover monitor: starts and owns the tasks that let an active/active pair survive the loss of one array. [C]
 
 A failover, from the missed heartbeat to the first write (the constants are in ``storage_model.pair.timeouts``):
 
 0. While the pair is in PAIR, ``ArbiterSelection`` commits an *arbiter* at both arrays: a fresh write-once register at
    the witness or, if the witness is unreachable, the P-VOL's array. The pair is then *failover-ready*: neither array
    may acknowledge a write alone without the arbiter's decision.
-1. Heartbeats and all other frames from the peer stop. After ``STRETCHED_PEER_TIMEOUT_SECONDS`` the link closes, and
+1. Heartbeats and all other frames from the peer stop. After ``ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS`` the link closes, and
    ``Peer`` calls ``PairControl.on_link_down``, which reaches ``Tiebreak.start`` through the ``ReplicaGroup``.
 2. The group is now *partitioned*. Host commands that need the peer are held for up to ``MAX_IO_HOLD_SECONDS``.
 3. The tiebreak waits for ``LINK_FLAP_SECONDS``, at the S-VOL's array also for ``P_VOL_HEAD_START_SECONDS``, and until
    any read lease granted to the peer has expired. If the arrays reconnect first, they resync and there is no failover.
-   If a stretched quorum volume has an owner, the owner's array gets the head start instead.
+   If an active/active quorum volume has an owner, the owner's array gets the head start instead.
 4. The array writes its serial number to the register by compare-and-set. The first value written wins.
    ``PartitionClaims`` does so in one transaction for all groups whose P-VOLs are at the same array.
 5. The loser, if it is alive, self-fences: it records durably that it is stale and rejects host I/O. If the winner has
@@ -74,12 +74,12 @@ from target.runtime.background_tasks import BackgroundTasks
 log = logging.getLogger("pairvol.pair")
 
 
-class StretchedWitness(TiebreakRegisters, WitnessHealth, TakeoverRegisters, Protocol):
+class ActiveActiveWitness(TiebreakRegisters, WitnessHealth, TakeoverRegisters, Protocol):
     """All witness operations that the failover tasks of a group use."""
 
 
 class FailoverMonitor:
-    """The failover tasks of one array. Only ``SelfFencing`` runs until :meth:`watch` finds a stretched pair.
+    """The failover tasks of one array. Only ``SelfFencing`` runs until :meth:`watch` finds an active/active pair.
 
     ``controls`` is the live mapping of all pairs, by name. ``has_lost_power`` returns True if the machine crashed or
     lost power during the previous run, until ``record_startup`` has been called.
@@ -110,19 +110,19 @@ class FailoverMonitor:
         self._self_fencing_tasks = BackgroundTasks("self-fencing")
 
     def start(self) -> None:
-        """Start watching the state directory, which all pairs depend on, whether or not they are stretched."""
+        """Start watching the state directory, which all pairs depend on, whether or not they are active/active."""
         self._self_fencing_tasks.add(create_task(self._self_fencing.detect_faults()))
         self._self_fencing_tasks.add(create_task(self._self_fencing.recover()))
 
     async def watch(self, groups: Iterable[PairGroup], peer_serial: str) -> None:
-        """Start the failover tasks of each stretched group in ``groups`` that does not have them yet.
+        """Start the failover tasks of each active/active group in ``groups`` that does not have them yet.
 
         Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
         lost power, groups that had unflushed writes also stop serving hosts (self-fence).
         """
         is_first_call, has_lost_power = not self._tasks, False
         for group in groups:
-            if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
+            if group.tiebreak is None and any(replica.identity.is_active_active for replica in group.replicas.values()):
                 group.replicas.set_isolated(bool(self._self_fencing.reason))
                 selection = enable_failover(
                     group,
@@ -166,8 +166,8 @@ class FailoverMonitor:
 
         It acknowledges the peer's latest heartbeat, which grants the peer a read lease.
 
-        No heartbeat is sent if there are no stretched pairs, because the peer may not know the frame type. None is sent
-        while the link is down either, because the lease grant would only delay a takeover by this array.
+        No heartbeat is sent if there are no active/active pairs, because the peer may not know the frame type. None is
+        sent while the link is down either, because the lease grant would only delay a takeover by this array.
         """
         if self._tasks and self._link.is_up:
             sequence, acknowledged = self._heartbeat.next_sequence(), self._heartbeat.last_received
@@ -213,14 +213,14 @@ async def _leave(group: PairGroup) -> None:
 
 def enable_failover(
     group: PairGroup,
-    witness: StretchedWitness,
+    witness: ActiveActiveWitness,
     heartbeat: Heartbeat,
     sleep: Callable[[float], Awaitable[None]],
     can_save: Callable[[], bool] = lambda: True,
     controls: Mapping[str, PairControl] = MappingProxyType({}),
     claims: TiebreakRegisters | None = None,
 ) -> ArbiterSelection:
-    """Give a stretched group its tiebreak and start its background tasks.
+    """Give an active/active group its tiebreak and start its background tasks.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
     ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
@@ -268,8 +268,8 @@ def enable_failover(
 
 
 def _quorum_site(replicas: Iterable[Replica]) -> str:
-    """Return the serial number of the array that has the owners of all owned stretched quorum volumes; else ""."""
-    sites = {each.quorum_owner.serial for each in replicas if each.identity.is_stretched and each.quorum_owner}
+    """Return the serial number of the array that has the owners of all owned active/active quorum volumes; else ""."""
+    sites = {each.quorum_owner.serial for each in replicas if each.identity.is_active_active and each.quorum_owner}
     return sites.pop() if len(sites) == 1 else ""
 
 

@@ -1,4 +1,4 @@
-"""The tiebreak: decides which array of a stretched group continues when the two lose contact. [C]
+"""The tiebreak: decides which array of an active/active group continues when the two lose contact. [C]
 
 Each array tries to write its serial number to the group's write-once register at the witness (compare-and-set). The
 array named in the register takes over; the other self-fences. The array of a quorum volume's owner, or else the P-VOL's
@@ -55,7 +55,7 @@ class TiebreakRegisters(Protocol):
 
 
 class Tiebreak:
-    """Decides which array keeps serving a stretched group after the two lose contact. One tiebreak runs at a time.
+    """Decides which array keeps serving an active/active group after the two lose contact. One tiebreak runs at a time.
 
     If the arrays reconnect before either has taken over, the P-VOL's array suspends the pairs and calls
     ``on_reconnected`` to resync the writes that were in flight. If its disk has failed, it calls ``hand_over``

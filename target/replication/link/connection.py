@@ -448,9 +448,9 @@ class LinkConnection(asyncio.BufferedProtocol):
         """
         return next(self._request_ids)
 
-    def set_stretched(self, has_stretched_pairs: bool) -> None:
-        """Select the timeouts for a link with or without stretched pairs, after a reload has changed the pairs."""
-        self._link.has_stretched_pairs = has_stretched_pairs
+    def set_active_active(self, has_active_active_pairs: bool) -> None:
+        """Select the timeouts for a link with or without active/active pairs, after a reload has changed the pairs."""
+        self._link.has_active_active_pairs = has_active_active_pairs
         self._schedule_timer()
 
     def send(self, frame: Frame, *, at_once: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""Heartbeats between the arrays of stretched pairs, for command freshness and read leases. [C]
+"""Heartbeats between the arrays of active/active pairs, for command freshness and read leases. [C]
 
 Each heartbeat has a sequence number and acknowledges the latest heartbeat received from the peer. This supports two
 checks without synchronised clocks.

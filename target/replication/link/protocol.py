@@ -9,15 +9,15 @@ from dataclasses import dataclass, replace
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.timeouts import (
+    ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS,
+    ACTIVE_ACTIVE_PING_INTERVAL_SECONDS,
     PEER_TIMEOUT_SECONDS,
     PING_INTERVAL_SECONDS,
-    STRETCHED_PEER_TIMEOUT_SECONDS,
-    STRETCHED_PING_INTERVAL_SECONDS,
 )
 from storage_model.protocol.hello_frames import (
+    ACTIVE_ACTIVE_FEATURE,
     FEATURES,
     MAX_HELLO_LENGTH,
-    STRETCHED_FEATURE,
     Hello,
     negotiate_version,
     read_release,
@@ -74,7 +74,7 @@ class LinkProtocol:
         self.peer_release: Release | None = None
         """The release in the peer's HELLO, even if the handshake has failed."""
         self._sites = sites or SiteNames()
-        self.has_stretched_pairs = STRETCHED_FEATURE in hello.required_features
+        self.has_active_active_pairs = ACTIVE_ACTIVE_FEATURE in hello.required_features
         """Selects the shorter timeouts. A reload can change it."""
         self._hello = hello = replace(hello, peer_identity=peer_identity)
         self._peer: Hello | None = None
@@ -93,11 +93,11 @@ class LinkProtocol:
 
     @property
     def _ping_interval(self) -> float:
-        return STRETCHED_PING_INTERVAL_SECONDS if self.has_stretched_pairs else PING_INTERVAL_SECONDS
+        return ACTIVE_ACTIVE_PING_INTERVAL_SECONDS if self.has_active_active_pairs else PING_INTERVAL_SECONDS
 
     @property
     def _peer_timeout(self) -> float:
-        return STRETCHED_PEER_TIMEOUT_SECONDS if self.has_stretched_pairs else PEER_TIMEOUT_SECONDS
+        return ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS if self.has_active_active_pairs else PEER_TIMEOUT_SECONDS
 
     def receive_data(self, data: Buffer, now: float) -> list[LinkEvent]:
         """Process received bytes and return the resulting events, which keep no reference to ``data``."""

@@ -19,16 +19,16 @@ from storage_model.errors import RemoteProtocolError, UserError, fix_for_listeni
 from storage_model.options.address import format_address, is_loopback
 from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
+    ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS,
     LINK_CONNECT_TIMEOUT_SECONDS,
     LINK_RECONNECT_BACKOFF_SECONDS,
     LINK_STABLE_SECONDS,
     PEER_REQUEST_STALL_SECONDS,
-    STRETCHED_PEER_REQUEST_STALL_SECONDS,
 )
 from storage_model.process.tcp import ACCEPT_BATCH_SIZE, disable_loopback_pacing, disable_tcp_pacing, start_accepting
 from storage_model.protocol.hello_frames import (
+    ACTIVE_ACTIVE_FEATURE,
     PROBE_FEATURE,
-    STRETCHED_FEATURE,
     AdvertisedPair,
     Hello,
     PairsUpdate,
@@ -242,7 +242,7 @@ class LinkTransport:
         """Send the current pair list, and the names of the added, removed or modified pairs, if the link is up."""
         if self._connection is not None:
             pairs = self._get_pairs()
-            self._connection.set_stretched(any(pair.stretched for pair in pairs))
+            self._connection.set_active_active(any(pair.active_active for pair in pairs))
             self._connection.send(PairsUpdate(tuple(pairs), tuple(changed)).to_frame())
 
     async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
@@ -439,7 +439,7 @@ class LinkTransport:
         """Answer DISK_STALLED to peer requests whose disk I/O has timed out. Their eventual answers are dropped."""
         for local_id, pending in list(self._peer_requests.items()):
             age = now - pending.received_at
-            if age < STRETCHED_PEER_REQUEST_STALL_SECONDS:
+            if age < ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS:
                 break
             if pending.connection is not connection or pending.pair is None:
                 continue
@@ -525,8 +525,8 @@ class LinkTransport:
         """Build a connection's HELLO with the current generation numbers and pairs."""
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
         hello = self.add_history(hello)
-        if any(pair.stretched for pair in hello.pairs):
-            hello = replace(hello, required_features=(STRETCHED_FEATURE,))
+        if any(pair.active_active for pair in hello.pairs):
+            hello = replace(hello, required_features=(ACTIVE_ACTIVE_FEATURE,))
         if is_probe:
             hello = replace(hello, required_features=(PROBE_FEATURE, *hello.required_features))
         return hello

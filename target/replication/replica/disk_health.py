@@ -1,4 +1,4 @@
-"""The failure state of a replica's disk, and the watchdog that fails over a stretched pair when that disk stalls. [C]
+"""The failure state of a replica's disk, and the watchdog that fails over an active/active pair if it stalls. [C]
 
 A frozen file system or a dead NFS server can block a system call indefinitely. If the peer has all data, the watchdog
 fails the I/O in flight and reports the disk as failed. The abandoned I/O can still reach the disk at any time, so its

@@ -61,7 +61,7 @@ class OwnerNexus:
         self.recorded: ITNexus | None = None
         self.current: ITNexus | None = None
         self.reserve_holder: Owner | None = None
-        """The owner of a stretched quorum volume, at either array. Its ownership ends with its session."""
+        """The owner of an active/active quorum volume, at either array. Its ownership ends with its session."""
         self._nexuses = nexuses
         self._pair_name = pair
 

@@ -24,7 +24,7 @@ class PeerState:
         self.pair: AdvertisedPair | None = None
         """The peer's description of its replica. None until the handshake completes, and after a link loss."""
         self.heartbeat: Heartbeat | None = None
-        """Heartbeat state, used for leases and to reject stale forwarded commands. None unless stretched."""
+        """Heartbeat state, used for leases and to reject stale forwarded commands. None unless active/active."""
         self.is_suspended = False
         """True if the peer is known to show the pair as suspended.
 

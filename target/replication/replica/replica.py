@@ -148,13 +148,13 @@ class Replica:
             identity.name,
             identity.sites,
             volume,
-            lambda: self.is_failover_ready or self.is_stretched_s_vol,
+            lambda: self.is_failover_ready or self.is_active_active_s_vol,
             self.handle_disk_error,
             lambda: self.group.on_disk_recovered(self),
             call_soon=link.call_soon,
-            watched=identity.is_stretched,
+            watched=identity.is_active_active,
         )
-        """The local volume, wrapped so that stalled I/O of a stretched pair times out.
+        """The local volume, wrapped so that stalled I/O of an active/active pair times out.
 
         Use it for I/O that hosts await.
         """
@@ -270,7 +270,7 @@ class Replica:
 
     @property
     def is_joining(self) -> bool:
-        """True for a new or regrouped stretched pair that does not fail over with its consistency group yet."""
+        """True for a new or regrouped active/active pair that does not fail over with its consistency group yet."""
         return self.record.committed.is_joining and not self.is_failover_ready
 
     @property
@@ -296,7 +296,7 @@ class Replica:
 
     @property
     def quorum_owner(self) -> Owner | None:
-        """The host that owns the quorum volume: by a committed claim or, if stretched, by its SCSI-2 reservation."""
+        """The owner of the quorum volume: by a committed claim or, if active/active, by its SCSI-2 reservation."""
         return self.record.committed.owner or self.owner.reserve_holder
 
     @property
@@ -364,8 +364,8 @@ class Replica:
         return self.current.read is _FETCH
 
     @property
-    def is_stretched_s_vol(self) -> bool:
-        """True for the S-VOL of a stretched pair, which forwards its hosts' writes to the P-VOL."""
+    def is_active_active_s_vol(self) -> bool:
+        """True for the S-VOL of an active/active pair, which forwards its hosts' writes to the P-VOL."""
         return self.current.write is _FORWARD
 
     @property
@@ -390,12 +390,12 @@ class Replica:
 
     @property
     def is_standalone(self) -> bool:
-        """True for the P-VOL of a stretched pair that serves hosts alone after losing the peer.
+        """True for the P-VOL of an active/active pair that serves hosts alone after losing the peer.
 
         It commits pair changes without the peer's vote.
         """
         is_serving = self.role is PairRole.P_VOL and self.state is PairState.PSUE and not self.is_fenced
-        return self.identity.is_stretched and is_serving and not self.is_connected and not self.group.is_partitioned
+        return self.identity.is_active_active and is_serving and not self.is_connected and not self.group.is_partitioned
 
     @property
     def is_in_doubt(self) -> bool:

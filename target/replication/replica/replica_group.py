@@ -50,7 +50,7 @@ class GroupListener(Protocol):
 
 
 class Tiebreaker(Protocol):
-    """The tiebreak that selects the surviving array of a stretched group (``target.replication.failover.tiebreak``)."""
+    """The tiebreak that selects the survivor of an active/active group (``target.replication.failover.tiebreak``)."""
 
     def start(self, reason: str) -> None:
         """Start a tiebreak, unless one is running."""
@@ -85,7 +85,7 @@ class GroupImages(Protocol):
     ) -> None: ...
 
 
-def _not_stretched() -> Protection:
+def _not_active_active() -> Protection:
     return Protection.NONE
 
 
@@ -106,10 +106,10 @@ class ReplicaGroup(dict[str, Replica]):
         self.sites = SiteNames()
         """The names of both sites, which all replicas share."""
         self.tiebreak: Tiebreaker | None = None
-        """The tiebreak of a stretched group; None for other groups."""
+        """The tiebreak of an active/active group; None for other groups."""
         self.images: GroupImages | None = None
         """The group's resync images; None in a group from :meth:`make_detached`, and in the model checker."""
-        self.get_protection: Callable[[], Protection] = _not_stretched
+        self.get_protection: Callable[[], Protection] = _not_active_active
         """Returns whether a failover would succeed now (``target.replication.failover.monitor``)."""
         self.on_saved: Callable[[], None] | None = None
         """Called after changed records have been applied."""

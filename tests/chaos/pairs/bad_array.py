@@ -12,8 +12,8 @@ from typing import Any
 
 from target.cli.main import main
 from target.volumes.file_volume import FileVolume
+from tests.simulation.active_active_mutants import Patch
 from tests.simulation.mutants import MUTANTS as SIMULATED
-from tests.simulation.stretched_mutants import Patch
 
 _EVERY = 50
 

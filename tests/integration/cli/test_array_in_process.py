@@ -258,15 +258,15 @@ async def test_power_loss_is_remembered_after_a_failed_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_step: str
 ) -> None:
     """The array would otherwise take part in a tiebreak without the writes that were in its page cache."""
-    stretched = config(tmp_path, VOLUME.format(0), PAIR, "active_active = true\n", WITNESS)
+    active_active = config(tmp_path, VOLUME.format(0), PAIR, "active_active = true\n", WITNESS)
     with MetadataStore(tmp_path / "metadata.sqlite", "30095") as store:
         store.record_startup("an earlier boot")
     with monkeypatch.context() as patch:
         patch.setattr(failing_step, Mock(side_effect=UserError("a failed start")))
         with pytest.raises(UserError, match="a failed start"):
-            await Array.open(stretched).start()
+            await Array.open(active_active).start()
     monkeypatch.setattr("target.replication.failover.monitor.fence_unless_clean", fence := AsyncMock())
     for _ in range(2):
-        async with started_array(stretched):
+        async with started_array(active_active):
             pass
         assert fence.await_count == 1

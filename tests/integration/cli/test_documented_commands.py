@@ -68,7 +68,7 @@ _TOOLS = {
     "qemu-io": "qemu-io",
     "iscsi-ls": "iscsi-ls",
     "openssl": "openssl",
-    "scripts/stretched": "etcd",
+    "scripts/active-active": "etcd",
 }
 """The external program that a command needs, by a word of the command."""
 

@@ -39,7 +39,7 @@ async def until_health(port: int, exit_status: int, *patterns: str) -> None:
 
 async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness:
-        arrays = PairOfArrays(tmp_path, [PairSpec("db", stretched=True, group="shop")], witnesses=witness.urls)
+        arrays = PairOfArrays(tmp_path, [PairSpec("db", active_active=True, group="shop")], witnesses=witness.urls)
         arrays.name_sites()
         berlin, paris = arrays.a, arrays.b
         async with arrays:

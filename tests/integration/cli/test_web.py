@@ -107,7 +107,7 @@ def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool:
         'pair_primary{pair="data"} 1.0',
     ):
         assert line in a, a
-    assert not re.search("(?i:[ps][-_]vol\\b|stretched|serial)|PSU[ES]|PAIR|SMPL|COPY", a)
+    assert not re.search("(?i:[ps][-_]vol\\b|active/active|serial)|PSU[ES]|PAIR|SMPL|COPY", a)
     assert 'claims_total{outcome="withdrawn",pair="quorum"} 1.0' in b
     referenced = set(
         re.findall(r"pairvol_\w+", (WEB / "dashboard.json").read_text() + (WEB / "alerts.yml").read_text())

@@ -31,8 +31,8 @@ from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.pair_of_arrays import write_cdb
 
 PAIRS = (
-    PairSpec("db", "64MiB", stretched=True, group="shop"),
-    PairSpec("db-log", "16MiB", stretched=True, group="shop"),
+    PairSpec("db", "64MiB", active_active=True, group="shop"),
+    PairSpec("db-log", "16MiB", active_active=True, group="shop"),
     PairSpec("archive", "32MiB"),
 )
 VIEWS = {"wide": (1200, "light"), "narrow": (360, "dark")}
@@ -158,7 +158,7 @@ async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_pa
         heights = await browser.evaluate(_HEIGHTS)
         assert len(heights) == 3 and all(0 <= y < 99 for y in heights), "each plot has a point above its baseline"
         await check_page(browser, "load", "good", "IOPS", "Throughput", "Latency", "Replication link")
-        assert not re.search("[PS]-VOL|PSU[ES]|stretched", await browser.evaluate("volumes.innerText"))
+        assert not re.search("[PS]-VOL|PSU[ES]|active/active", await browser.evaluate("volumes.innerText"))
 
         await browser.evaluate("plotted.value = 'idle'; plotted.dispatchEvent(new Event('change'))")
         await wait_until(partial(is_plotted, 0), within=DEADLINE_SECONDS, what="the plots of the idle volume")

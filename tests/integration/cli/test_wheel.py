@@ -39,7 +39,7 @@ def test_demo_runs_without_extras(prefix: Path) -> None:
 
 
 USES_FIXTURES = """
-def test_it(iscsi_array, stretched_pair):
+def test_it(iscsi_array, active_active_pair):
     import pairvol.testing, target.array.array
     assert isinstance(iscsi_array, pairvol.testing.IscsiArray) and iscsi_array.device().send(bytes(6)).is_good
     assert type(target.array.array.__loader__).__name__ == "SourceFileLoader"  # pytest has not rewritten it

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pairvol.testing import ArrayFactory, IscsiArray, StretchedPair, UserError
+from pairvol.testing import ActiveActivePair, ArrayFactory, IscsiArray, UserError
 from tests.support.fault_commands import read, write
 
 BLOCK = b"d" * 512
@@ -47,8 +47,8 @@ def test_invalid_range_is_rejected(iscsi_array_factory: ArrayFactory) -> None:
         volume.write(0, BLOCK + b"x")
 
 
-def test_site_reads_its_replica_and_keeps_an_added_volume(stretched_pair: StretchedPair) -> None:
-    site, disk = stretched_pair.b, stretched_pair.a.device()
+def test_site_reads_its_replica_and_keeps_an_added_volume(active_active_pair: ActiveActivePair) -> None:
+    site, disk = active_active_pair.b, active_active_pair.a.device()
     assert write(disk).is_good and site.volume().read() == read(disk).data
     with pytest.raises(UserError, match="through an initiator"):
         site.volume().write(0, BLOCK)

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from pairvol.testing import ArrayFactory, ArrayPair, IscsiArray, Reserve6, StretchedPair, UserError
+from pairvol.testing import ActiveActivePair, ArrayFactory, ArrayPair, IscsiArray, Reserve6, UserError
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
@@ -103,11 +103,11 @@ def test_strict_covers_the_second_site() -> None:
     assert (done.returncode, done.stderr.count("\n")) == (3, 2), done.stderr
 
 
-def test_reply_at_one_site_may_be_trusted_at_the_other(stretched_pair: StretchedPair) -> None:
-    stretched_pair.a.reply("READ CAPACITY(10)", data=bytes.fromhex("001fffff 00000200"))
-    assert stretched_pair.a.device().send("25" + "00" * 9, read=8).is_good
-    assert stretched_pair.b.device().send("08 1fffff 01 00", read=512).sense == "5/21/00"
-    assert stretched_pair.b.violations == []
+def test_reply_at_one_site_may_be_trusted_at_the_other(active_active_pair: ActiveActivePair) -> None:
+    active_active_pair.a.reply("READ CAPACITY(10)", data=bytes.fromhex("001fffff 00000200"))
+    assert active_active_pair.a.device().send("25" + "00" * 9, read=8).is_good
+    assert active_active_pair.b.device().send("08 1fffff 01 00", read=512).sense == "5/21/00"
+    assert active_active_pair.b.violations == []
 
 
 def test_shim_and_pair_control_break_no_rule(array_pair: ArrayPair) -> None:

@@ -34,7 +34,7 @@ SHOP = {"mode": "active/active", "group": "shop"}
 
 @pytest.fixture
 async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
-    """Two sites with the stretched volume db at LUN 0, whose first block is ``DATA``."""
+    """Two sites with the active/active volume db at LUN 0, whose first block is ``DATA``."""
     async with ManagedSites(tmp_path) as sites:
         await sites.berlin.manage("volume add", name="db", size="4MiB", **SHOP)
         await write(sites.berlin, 0)

@@ -49,7 +49,7 @@ DB, ARCHIVE = 0, 1  # LUNs
 
 @pytest.fixture
 async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
-    """Two sites with the stretched volume db, which ``HOST`` may use."""
+    """Two sites with the active/active volume db, which ``HOST`` may use."""
     async with ManagedSites(tmp_path) as sites:
         await sites.berlin.manage("volume add", name="db", size="4MiB", mode="active/active", group="shop")
         await sites.berlin.manage("host add", name=HOST, volumes=["db"], near="berlin")

@@ -100,7 +100,7 @@ async def until_protected(sites: ManagedSites) -> None:
     await wait_until(is_protected, within=60, what="protection")
 
 
-async def test_restore_of_a_stretched_group_survives_a_kill_and_admits_no_write(sites: ManagedSites) -> None:
+async def test_restore_of_a_active_active_group_survives_a_kill_and_admits_no_write(sites: ManagedSites) -> None:
     berlin, paris = sites.berlin, sites.paris
     await add_group(sites, "active/active")
     created = await berlin.cli("snapshot", "create", "shop", "one", "--site", "paris")

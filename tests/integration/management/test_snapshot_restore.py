@@ -36,7 +36,7 @@ from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory
 from target.testing.site import Site
-from target.testing.sites import ArrayPair, StretchedPair
+from target.testing.sites import ActiveActivePair, ArrayPair
 from target.volumes.store_access import StoreUnresponsive
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, make_config, running, snapshot_and_overwrite
 
@@ -159,43 +159,43 @@ def test_sanitize_excludes_a_snapshot_and_a_restore(iscsi_array: IscsiArray, mon
 
 
 def test_restore_without_the_peer_is_resynced_only_after_its_end(
-    stretched_pair: StretchedPair, pause: Pause, tmp_path: Path
+    active_active_pair: ActiveActivePair, pause: Pause, tmp_path: Path
 ) -> None:
-    a, b = stretched_pair.a, stretched_pair.b
+    a, b = active_active_pair.a, active_active_pair.b
     take_snapshot(a)
     b.kill()
-    stretched_pair.wait_for_failover()
+    active_active_pair.wait_for_failover()
     running = start(a)
     assert pause.reached.wait(30)
     b.restart()
-    stretched_pair.wait_until(lambda: StatusFlag.STALE in b.status().flags, what="the peer to be stale")
+    active_active_pair.wait_until(lambda: StatusFlag.STALE in b.status().flags, what="the peer to be stale")
     with pytest.raises(PairRefused) as refused:
         request(b, PairVerb.SWAP_RECOVER)
     assert refused.value.refusal is Refusal.BUSY
     assert (read(a), read(b), read_file(tmp_path, "a"), read_file(tmp_path, "b")) == (None, None, b"ab", b"bb")
     pause.is_held = False
     a.thread.run(running.wait())
-    stretched_pair.wait_until_mirrored(60)
+    active_active_pair.wait_until_mirrored(60)
     assert read_file(tmp_path, "b") == b"aa"
 
 
 def test_forced_takeover_during_a_crashed_restore_needs_an_operator(
-    stretched_pair: StretchedPair, pause: Pause, tmp_path: Path
+    active_active_pair: ActiveActivePair, pause: Pause, tmp_path: Path
 ) -> None:
-    a, b = stretched_pair.a, stretched_pair.b
+    a, b = active_active_pair.a, active_active_pair.b
     take_snapshot(a)
     start(a)
     assert pause.reached.wait(30)
     assert a.status().differing_bytes == len(LBAS) * REGION_BYTES
     a.kill()
-    stretched_pair.wait_until(lambda: not b.thread.call(lambda: b.peer.link.is_up), what="the link loss")
+    active_active_pair.wait_until(lambda: not b.thread.call(lambda: b.peer.link.is_up), what="the link loss")
     with pytest.raises(PairRefused, match="stale"):
         request(b, PairVerb.TAKEOVER)
     request(b, PairVerb.TAKEOVER, force=True)
     pause.is_held = False
     a.restart()
-    stretched_pair.wait_until(lambda: StatusFlag.SPLIT_BRAIN in b.status().flags, what="the split brain")
-    stretched_pair.wait_until(lambda: not a.array.restores.running, what="the restore")
+    active_active_pair.wait_until(lambda: StatusFlag.SPLIT_BRAIN in b.status().flags, what="the split brain")
+    active_active_pair.wait_until(lambda: not a.array.restores.running, what="the restore")
     assert (read_file(tmp_path, "a"), read_file(tmp_path, "b"), a.status().state) == (b"aa", b"bb", PairState.PSUE)
 
 
@@ -279,16 +279,16 @@ def check_pause(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pause]:
 
 
 def test_takeover_by_the_peer_during_the_check_cancels_the_restore(
-    stretched_pair: StretchedPair, check_pause: Pause, tmp_path: Path
+    active_active_pair: ActiveActivePair, check_pause: Pause, tmp_path: Path
 ) -> None:
-    a, b = stretched_pair.a, stretched_pair.b
+    a, b = active_active_pair.a, active_active_pair.b
     take_snapshot(a)
     running = start(a)
     assert check_pause.reached.wait(30)
-    stretched_pair.link.cut()
+    active_active_pair.link.cut()
     request(b, PairVerb.TAKEOVER, force=True)
-    stretched_pair.link.restore()
-    stretched_pair.wait_until(lambda: a.status().role is PairRole.S_VOL, what="the takeover to be adopted")
+    active_active_pair.link.restore()
+    active_active_pair.wait_until(lambda: a.status().role is PairRole.S_VOL, what="the takeover to be adopted")
     check_pause.is_held = False
     with pytest.raises(UserError, match="was not restored: pair data is changing"):
         a.thread.run(running.wait())
@@ -391,24 +391,26 @@ def get_wwid(array: IscsiArray, lun: int = 0) -> str:
 
 
 def test_host_at_the_unreachable_peer_never_continues_on_restored_data(
-    stretched_pair: StretchedPair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    active_active_pair: ActiveActivePair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b, old = stretched_pair.a, stretched_pair.b, get_wwid(stretched_pair.a)
+    a, b, old = active_active_pair.a, active_active_pair.b, get_wwid(active_active_pair.a)
     take_snapshot(a)
     host, write = b.device(host="unseen"), "2a000000000000000100"
     assert host.send(write, write=b"b" * 512).is_good
     request(a, PairVerb.SPLIT)
-    stretched_pair.link.cut()
+    active_active_pair.link.cut()
     with monkeypatch.context() as patch:
         patch.setattr(RestoredPairs, "resync", AsyncMock())
         restore(a)
         a.restart()
         assert get_wwid(a) != old == get_wwid(b)
-        stretched_pair.link.restore()
-        stretched_pair.wait_until(lambda: all(each.pairs[0].replica.is_connected for each in (a, b)), what="the link")
+        active_active_pair.link.restore()
+        active_active_pair.wait_until(
+            lambda: all(each.pairs[0].replica.is_connected for each in (a, b)), what="the link"
+        )
         assert not any(host.send(write, write=b"x" * 512).is_good for _ in range(4))
     a.thread.call(a.array.restores.resume)
-    stretched_pair.wait_until_mirrored(60)
+    active_active_pair.wait_until_mirrored(60)
     assert get_wwid(a) == get_wwid(b) != old
     assert [host.send(write, write=b"x" * 512).sense for _ in range(4)][-1] == "5/25/00"
     assert read_file(tmp_path, "a") == read_file(tmp_path, "b") == b"aa"
@@ -431,16 +433,16 @@ def test_deleted_pair_that_is_created_again_has_the_wwid_of_the_restored_data(ar
 
 
 def test_restore_that_is_stuck_on_a_full_disk_is_aborted_in_favour_of_the_peer(
-    stretched_pair: StretchedPair, pause: Pause, tmp_path: Path
+    active_active_pair: ActiveActivePair, pause: Pause, tmp_path: Path
 ) -> None:
-    a, b, old = stretched_pair.a, stretched_pair.b, get_wwid(stretched_pair.a)
+    a, b, old = active_active_pair.a, active_active_pair.b, get_wwid(active_active_pair.a)
     take_snapshot(a)
     pause.is_held, pause.error = False, SpaceExhausted("disk full")
     with pytest.raises(UserError, match="the volumes stay not ready"):
         restore(a)
     a.thread.run(a.array.restores.abort(1))
     assert b.status().role is PairRole.P_VOL
-    stretched_pair.wait_until_mirrored(60)
+    active_active_pair.wait_until_mirrored(60)
     assert (tmp_path / "state-a/data.img").read_bytes() == (tmp_path / "state-b/data.img").read_bytes()
     assert (read(a), get_wwid(a), get_wwid(b)) == (b"bb", old, old)
     pause.error = None
@@ -541,12 +543,12 @@ def test_rollback_invalidates_the_snapshots_unless_the_backup_was_of_a_stopped_a
     assert record.state is (SnapshotState.VALID if was_stopped else SnapshotState.INVALID)
 
 
-def test_health_reports_no_service_at_the_s_vol_during_the_restore_of_a_stretched_pair(
-    stretched_pair: StretchedPair, pause: Pause
+def test_health_reports_no_service_at_the_s_vol_during_the_restore_of_a_active_active_pair(
+    active_active_pair: ActiveActivePair, pause: Pause
 ) -> None:
-    take_snapshot(stretched_pair.a)
-    running_restore, peer = start(stretched_pair.a), stretched_pair.b
+    take_snapshot(active_active_pair.a)
+    running_restore, peer = start(active_active_pair.a), active_active_pair.b
     assert pause.reached.wait(60) and read(peer) is None
     peer.thread.run(wait_until(lambda: peer.array.health().level is Level.NO_SERVICE))
     pause.is_held = False
-    stretched_pair.a.thread.run(running_restore.wait())
+    active_active_pair.a.thread.run(running_restore.wait())

@@ -42,10 +42,10 @@ READ_CAPACITY_16 = bytes.fromhex("9e10 0000000000000000 00000020 0000")
 
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
-    """The stretched pair db of 4 MiB at LUN 0."""
+    """The active/active pair db of 4 MiB at LUN 0."""
     async with (
         WitnessProcess(tmp_path) as witness,
-        PairOfManagedVolumes(tmp_path, PairSpec("db", stretched=True), witnesses=witness.urls) as arrays,
+        PairOfManagedVolumes(tmp_path, PairSpec("db", active_active=True), witnesses=witness.urls) as arrays,
     ):
         await until_protected(0, arrays.a, arrays.b)
         yield arrays

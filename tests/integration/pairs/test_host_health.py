@@ -1,4 +1,4 @@
-"""The health of hosts that have a stretched volume at one site only. Both arrays run in the test's process."""
+"""The health of hosts that have an active/active volume at one site only. Both arrays run in the test's process."""
 
 from dataclasses import replace
 from pathlib import Path

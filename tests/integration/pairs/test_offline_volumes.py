@@ -61,16 +61,16 @@ async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replace
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["stretched", "unmounted", "restored"])
+@pytest.mark.parametrize("fault", ["active_active", "unmounted", "restored"])
 async def test_whole_group_is_offline_until_a_reload_finds_it_usable(tmp_path: Path, fault: str) -> None:
-    specs = [PairSpec(name, group="db", stretched=True) for name in ("data", "log")]
+    specs = [PairSpec(name, group="db", active_active=True) for name in ("data", "log")]
     async with pair_of_arrays(tmp_path, *specs) as arrays:
         b, file, text = arrays.b, arrays.b.state / "data.vol", arrays.b.config.read_text()
         await arrays.a.control(0, PairOut.CREATE, PairOption.GROUP)
         for lun in (0, 1):
             await arrays.mirroring(lun)
         await b.stop()
-        if fault == "stretched":
+        if fault == "active_active":
             b.config.write_text(text.replace("active_active = true", ""))
         else:
             file.rename(tmp_path / "away")
@@ -79,7 +79,7 @@ async def test_whole_group_is_offline_until_a_reload_finds_it_usable(tmp_path: P
             assert sense_of(await b.write(lun, 7, RECORD)) == NEEDS_OPERATOR
             assert (await arrays.a.write(lun, 7, RECORD)).status == 0
         b.config.write_text(text)
-        if fault != "stretched":
+        if fault != "active_active":
             (tmp_path / "away").rename(file)
         if fault == "restored":
             os.utime(file, (0, 0))

@@ -1,4 +1,4 @@
-"""The number of Python calls that both arrays of a stretched pair make for one operation, with TLS on the link.
+"""The number of Python calls that both arrays of an active/active pair make for one operation, with TLS on the link.
 
 CPU time is nearly proportional to this number, which does not depend on the machine. A change that adds a layer to the
 mirrored path fails here. To see the calls, run the test with ``-s``.
@@ -45,8 +45,8 @@ _READS = [
 _FLUSH = ScsiCommandPdu(cdb=bytes([0x35]).ljust(16, b"\0"))
 
 
-class ProfiledPair(sites.StretchedPair):
-    """A stretched pair with TLS. ``calls`` lists the Python functions that the event loops of both arrays call."""
+class ProfiledPair(sites.ActiveActivePair):
+    """An active/active pair with TLS. ``calls`` lists the Python functions that the event loops of both arrays call."""
 
     def __init__(self, directory: Path) -> None:
         self.calls: list[str] = []

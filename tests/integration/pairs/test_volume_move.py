@@ -85,18 +85,18 @@ async def until_failover_ready(arrays: PairOfArrays) -> None:
     await wait_until(has_arbiter, within=60, what="an arbiter")
 
 
-@pytest.mark.parametrize("is_stretched", [False, pytest.param(True, marks=pytest.mark.slow)])
-async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: Path, is_stretched: bool) -> None:
-    fence = "never" if is_stretched else "data"
-    specs = [PairSpec(name, group="db", fence=fence, stretched=is_stretched) for name in ("data", "log")]
+@pytest.mark.parametrize("is_active_active", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: Path, is_active_active: bool) -> None:
+    fence = "never" if is_active_active else "data"
+    specs = [PairSpec(name, group="db", fence=fence, active_active=is_active_active) for name in ("data", "log")]
     async with PairOfManagedVolumes(tmp_path, *specs) as arrays:
         a, b = arrays.a, arrays.b
-        await (until_failover_ready(arrays) if is_stretched else arrays.mirroring())
+        await (until_failover_ready(arrays) if is_active_active else arrays.mirroring())
         await write(a, 0, 7, RECORD)
         await register_and_reserve(a)
         await manage(a.state, "snapshot create", name="db", snapshot="before")
         before = await equal_tables(arrays), await read_wwid(a)
-        async with writing((a, 0), (a, 1), *[(b, 1)] * is_stretched):
+        async with writing((a, 0), (a, 1), *[(b, 1)] * is_active_active):
             with pytest.raises(UserError, match=r"nothing was changed.*snapshots at .*: before; .*only one replica"):
                 await replace(b, a)
             for site in (a, b):
@@ -190,21 +190,21 @@ async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Pat
             assert (await a.read(lun, 7)).data_in == RECORD
 
 
-@pytest.mark.parametrize(("hung", "is_stretched"), [("b", True), ("a", False)])
+@pytest.mark.parametrize(("hung", "is_active_active"), [("b", True), ("a", False)])
 async def test_stalled_disk_is_replaced_while_its_io_hangs(
-    hung: str, is_stretched: bool, disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
+    hung: str, is_active_active: bool, disk: Path, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
     (state := tmp_path / f"state-{hung}").mkdir()
     (disk / "data.vol").write_bytes(bytes(4 << 20))
     (state / "data.vol").symlink_to(disk / "data.vol")
-    async with PairOfManagedVolumes(tmp_path, PairSpec("data", stretched=is_stretched)) as arrays:
+    async with PairOfManagedVolumes(tmp_path, PairSpec("data", active_active=is_active_active)) as arrays:
         a, b = arrays.a, arrays.b
-        await (until_failover_ready(arrays) if is_stretched else arrays.mirroring())
+        await (until_failover_ready(arrays) if is_active_active else arrays.mirroring())
         await write(a, 0, 7, RECORD)
         with frozen(require_tool("fsfreeze"), disk):
             stuck = asyncio.create_task(write(a, 0, 64, PAGE))
-            await (stuck if is_stretched else asyncio.wait([stuck], timeout=0.5))
-            assert (await replace(b, a if hung == "a" else b, force=not is_stretched))["state"] == "in sync"
+            await (stuck if is_active_active else asyncio.wait([stuck], timeout=0.5))
+            assert (await replace(b, a if hung == "a" else b, force=not is_active_active))["state"] == "in sync"
             await write(a, 0, 8, RECORD)
         await stuck
         await write(a, 0, 9, RECORD)

@@ -1,4 +1,4 @@
-"""The UNMAP commands of ``fstrim`` on a stretched pair that has a snapshot at each site, with real arrays and files."""
+"""The UNMAP commands of ``fstrim`` on an active/active pair with a snapshot at each site, on real arrays and files."""
 
 import asyncio
 import os

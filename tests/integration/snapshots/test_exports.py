@@ -265,7 +265,7 @@ def count_up() -> Iterator[tuple[int, bytes]]:
     return ((128 * (number % 16), number.to_bytes(8) * 64) for number in itertools.count(1))
 
 
-async def test_stretched_pair_is_backed_up_at_the_s_vol_under_writes(
+async def test_active_active_pair_is_backed_up_at_the_s_vol_under_writes(
     tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
     image, written = tmp_path / "backup.raw", 0

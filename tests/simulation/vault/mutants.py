@@ -13,8 +13,8 @@ from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import ChangeTracker
 from target.snapshots.side_file import SideFile
+from tests.simulation.active_active_mutants import Method, Patch
 from tests.simulation.event_loop import PROCESS
-from tests.simulation.stretched_mutants import Method, Patch
 
 
 def _omitted(original: Method) -> Method:

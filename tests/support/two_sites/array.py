@@ -190,12 +190,12 @@ class Array:
         self.peer: Array
 
     def configure(
-        self, pair: str, group: str, *, fence: FenceLevel = FenceLevel.NEVER, quorum: bool, stretched: bool
+        self, pair: str, group: str, *, fence: FenceLevel = FenceLevel.NEVER, quorum: bool, active_active: bool
     ) -> "Site":
         """Add an unpaired volume. It is attached by the next :meth:`start`, or by :meth:`attach`."""
         ldev = 2 * len(self.members) + (10 if self.name == "a" else 20)
         identity = PairIdentity(
-            pair, group, pair, self.serial, self.peer_serial, ldev, quorum, fence, is_stretched=stretched
+            pair, group, pair, self.serial, self.peer_serial, ldev, quorum, fence, is_active_active=active_active
         )
         self.members[pair] = Site(self, identity, Disk(self._power))
         return self.members[pair]
@@ -251,7 +251,7 @@ class Array:
 
     def _watch_groups(self) -> None:
         for group in self.groups.values():
-            if group.tiebreak is None and any(replica.identity.is_stretched for replica in group.replicas.values()):
+            if group.tiebreak is None and any(replica.identity.is_active_active for replica in group.replicas.values()):
                 self._enable_failover(group)
 
     async def _on_regrouped(self) -> None:
@@ -265,11 +265,11 @@ class Array:
             if name in self.peer.members:
                 self.peer.members[name].control.on_advertised(advertised)
 
-    def _get_group(self, name: str, is_stretched: bool) -> PairGroup:
-        key = name, is_stretched
+    def _get_group(self, name: str, is_active_active: bool) -> PairGroup:
+        key = name, is_active_active
         if key in self.groups:
             return self.groups[key]
-        group = self.groups[key] = self._assembly.create_group(name, is_stretched)
+        group = self.groups[key] = self._assembly.create_group(name, is_active_active)
         start = group.auto_resync.start
         # Replace the method, so that a pair stays suspended until its test calls enable_auto_resync().
         # Each test enables the automatic resync if it needs it.

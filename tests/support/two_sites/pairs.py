@@ -1,7 +1,7 @@
 """Two arrays with their link and witness in one event loop: the fixture for tests of replication and failover.
 
-``TwoSites`` holds any number of pairs. ``Pair``, ``Stretched`` and ``Group`` configure the usual ones. A test can cut
-the link at a chosen frame, stall or fail a disk, time out pair requests, and crash an array. It needs virtual time.
+``TwoSites`` holds any number of pairs. ``Pair``, ``ActiveActive`` and ``Group`` configure the usual ones. A test can
+cut the link at a chosen frame, stall or fail a disk, time out pair requests, and crash an array. It needs virtual time.
 """
 
 import asyncio
@@ -42,11 +42,12 @@ class TwoSites:
         *,
         fence: FenceLevel = FenceLevel.NEVER,
         quorum: bool = False,
-        stretched: bool = False,
+        active_active: bool = False,
     ) -> tuple[Site, Site]:
         """Add an unpaired volume at A and at B. Without ``group``, the pair is a group of its own."""
         a, b = (
-            each.configure(pair, group or pair, fence=fence, quorum=quorum, stretched=stretched) for each in self.arrays
+            each.configure(pair, group or pair, fence=fence, quorum=quorum, active_active=active_active)
+            for each in self.arrays
         )
         return a, b
 
@@ -125,11 +126,11 @@ class TwoSites:
         await self.until_p_vol_is_arbiter()
 
     async def mirror(self) -> None:
-        """Create all pairs with the P-VOLs at A, and wait for PAIR and for the arbiter of stretched pairs."""
+        """Create all pairs with the P-VOLs at A, and wait for PAIR and for the arbiter of active/active pairs."""
         for member in self.arrays[0].members.values():
             await member.do(PairVerb.CREATE)
         await self.until(PairState.PAIR)
-        if all(member.identity.is_stretched for member in self.members):
+        if all(member.identity.is_active_active for member in self.members):
             await self.until_failover_ready()
 
     def check_agreement(self) -> None:
@@ -162,11 +163,11 @@ class Pair(TwoSites):
         fence: FenceLevel = FenceLevel.NEVER,
         quorum: bool = True,
         *,
-        stretched: bool = False,
+        active_active: bool = False,
         witness: Witness | None = None,
     ) -> None:
         super().__init__(witness)
-        self.a, self.b = self.configure("quorum0", fence=fence, quorum=quorum, stretched=stretched)
+        self.a, self.b = self.configure("quorum0", fence=fence, quorum=quorum, active_active=active_active)
 
     def site(self, name: str) -> Site:
         return self.a if name == "a" else self.b
@@ -202,17 +203,17 @@ class Pair(TwoSites):
         await self.connect()
 
 
-class Stretched(Pair):
-    """One stretched pair."""
+class ActiveActive(Pair):
+    """One active/active pair."""
 
     def __init__(self, witness: Witness | None = None, *, quorum: bool = False) -> None:
-        super().__init__(quorum=quorum, stretched=True, witness=witness)
+        super().__init__(quorum=quorum, active_active=True, witness=witness)
 
 
 @asynccontextmanager
-async def stretched_pair(*, mirror: bool = True, quorum: bool = False) -> AsyncIterator[Stretched]:
+async def active_active_pair(*, mirror: bool = True, quorum: bool = False) -> AsyncIterator[ActiveActive]:
     """Yield two connected arrays; with ``mirror``, in PAIR and with the witness as the arbiter."""
-    async with Stretched(quorum=quorum) as pair:
+    async with ActiveActive(quorum=quorum) as pair:
         if mirror:
             await pair.mirror()
         yield pair
@@ -222,12 +223,16 @@ class Group(TwoSites):
     """One consistency group at the arrays ``a`` and ``b``. ``pairs`` maps each name to True for a quorum volume."""
 
     def __init__(
-        self, pairs: Mapping[str, bool] | None = None, fence: FenceLevel = FenceLevel.NEVER, *, stretched: bool = False
+        self,
+        pairs: Mapping[str, bool] | None = None,
+        fence: FenceLevel = FenceLevel.NEVER,
+        *,
+        active_active: bool = False,
     ) -> None:
         super().__init__()
         self.a, self.b = self.arrays
         for pair, quorum in (pairs or {"data": False, "index": False, "log": False}).items():
-            self.configure(pair, GROUP, fence=fence, quorum=quorum, stretched=stretched)
+            self.configure(pair, GROUP, fence=fence, quorum=quorum, active_active=active_active)
 
     async def suspend(self) -> None:
         """Create all pairs and split them."""

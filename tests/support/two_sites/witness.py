@@ -35,7 +35,7 @@ def _set_event() -> asyncio.Event:
 
 
 class WitnessClient:
-    """The ``StretchedWitness`` of one array."""
+    """The ``ActiveActiveWitness`` of one array."""
 
     def __init__(self, witness: Witness, array: _Array) -> None:
         self._witness, self._array = witness, array

@@ -1,1 +1,1 @@
-"""Failover tests of cluster software on real Linux kernels that share one stretched pair."""
+"""Failover tests of cluster software on real Linux kernels that share one active/active pair."""

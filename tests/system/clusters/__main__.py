@@ -96,7 +96,7 @@ def main() -> int:
     """Run the selected test cases and return the exit status (listed in --help)."""
     parser = argparse.ArgumentParser(
         prog="scripts/clusters",
-        description="Two hosts with real Linux kernels and cluster software, one at each site of a stretched pair."
+        description="Two hosts with real Linux kernels and cluster software, one at each site of an active/active pair."
         " Arrays, hosts, sites, the link and the witness fail, while numbered records are written.",
         epilog="exit status: 0 passed; 1 lost record, two writers or failed run; 2 invalid arguments",
     )

@@ -1,4 +1,4 @@
-"""A cluster of two Linux guests, one per site, that share a stretched pair."""
+"""A cluster of two Linux guests, one per site, that share an active/active pair."""
 
 import asyncio
 import time

@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from tests.chaos.stretched.history import Kind, Operation, first_impossible
+from tests.chaos.active_active.history import Kind, Operation, first_impossible
 
 
 def op(kind: Kind, value: int, began: float, ended: float, expected: int = -1) -> Operation:

@@ -131,7 +131,7 @@ async def test_group_resync_from_a_failed_disk_names_the_valid_source(other_flag
 async def test_pair_that_a_group_takeover_has_left_is_taken_over_alone(
     refusals: dict[int, Refusal], exit_status: int
 ) -> None:
-    s_vol = replace(unit(0, connected=False).status, role=PairRole.S_VOL, is_stretched=True)
+    s_vol = replace(unit(0, connected=False).status, role=PairRole.S_VOL, is_active_active=True)
     units = [PairUnit(lun, replace(s_vol, pair_name=name)) for lun, name in enumerate(("db", "joining"))]
     array = FakeArray(refusals, statuses={0: replace(s_vol, role=PairRole.P_VOL, epoch=9), 1: s_vol})
     report, sent_before_wait = Reporter("takeover", lambda line: None), list[int]()
@@ -214,5 +214,5 @@ def test_plain_resync_at_the_secondary_names_no_source_for_a_suspended_member() 
 
 
 def test_split_quorum_disk_is_armed_only_if_it_is_active_passive() -> None:
-    split = replace(P_VOL, state=PairState.PSUS, flags=P_VOL.flags | StatusFlag.QUORUM, is_stretched=False)
-    assert split.is_armed and not replace(split, is_stretched=True).is_armed
+    split = replace(P_VOL, state=PairState.PSUS, flags=P_VOL.flags | StatusFlag.QUORUM, is_active_active=False)
+    assert split.is_armed and not replace(split, is_active_active=True).is_armed

@@ -210,9 +210,11 @@ def test_owner_line_shows_the_quorum_owner_or_the_arbiter() -> None:
         format_owners([PairUnit(1, owned)]) == f"quorum0: epoch 4, owner {OWNER.initiator_port_name} at array 30096\n"
     )
     assert format_owners([PairUnit(1, replace(P_VOL, flags=StatusFlag.CONFIGURED))]) == ""
-    stretched = replace(P_VOL, flags=StatusFlag.CONFIGURED, arbiter=Arbiter.WITNESS)
-    assert "failover-ready" not in format_owners([PairUnit(1, replace(stretched, protection=Protection.DISK_FAULT))])
-    shared = format_owners([PairUnit(1, replace(stretched, protection=Protection.PROTECTED))])
+    active_active = replace(P_VOL, flags=StatusFlag.CONFIGURED, arbiter=Arbiter.WITNESS)
+    assert "failover-ready" not in format_owners(
+        [PairUnit(1, replace(active_active, protection=Protection.DISK_FAULT))]
+    )
+    shared = format_owners([PairUnit(1, replace(active_active, protection=Protection.PROTECTED))])
     assert (
         shared
         == "quorum0: failover-ready: after a link loss, the array that wins the tiebreak at the witness continues\n"

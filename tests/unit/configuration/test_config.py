@@ -478,14 +478,14 @@ def test_invalid_copy_rate_is_rejected(rate: str) -> None:
         parse_config(GOOD.replace('volume = "quorum"', f'volume = "quorum"\ncopy_rate = "{rate}"', 1), "f")
 
 
-def test_read_lease_requires_a_stretched_pair() -> None:
-    stretched = GOOD.replace('volume = "data-70"\n\n[events]', 'volume = "data-70"\n{}\n\n[events]')
+def test_read_lease_requires_a_active_active_pair() -> None:
+    active_active = GOOD.replace('volume = "data-70"\n\n[events]', 'volume = "data-70"\n{}\n\n[events]')
     witness = '[witness]\nendpoints = ["http://127.0.0.1:2379"]\n'
-    (_, pair) = parse_config(stretched.format('active_active = true\nreads = "lease"') + witness, "f").pairs
-    assert pair.is_stretched and pair.uses_read_lease
+    (_, pair) = parse_config(active_active.format('active_active = true\nreads = "lease"') + witness, "f").pairs
+    assert pair.is_active_active and pair.uses_read_lease
     for option, error in (
         ('reads = "lease"', "requires active_active = true"),
         ('active_active = true\nreads = "x"', "or lease"),
     ):
         with pytest.raises(UserError, match=error):
-            parse_config(stretched.format(option) + witness, "f")
+            parse_config(active_active.format(option) + witness, "f")

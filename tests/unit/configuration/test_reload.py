@@ -76,7 +76,7 @@ def test_changing_a_pair_leaves_the_rest_of_its_group_attached() -> None:
     assert changes(r, p) == changes(replace(p, copy_rate=1 << 20), r) == ("", "")
     assert changes(p) == ("r", "")
     assert changes(p, q, r) == ("", "q")
-    assert changes(p, replace(r, is_stretched=True)) == ("r", "r")
+    assert changes(p, replace(r, is_active_active=True)) == ("r", "r")
     assert changes(p, replace(r, group="g", fence=FenceLevel.DATA)) == ("", "")
 
 

@@ -31,7 +31,7 @@ EXEMPT_MESSAGES = (
     "the peer cannot connect to",  # the other site from the address, which may be either
     "the join request is not for the peer of",
     "the peer may lack acknowledged writes",  # the pure rules have no names
-    "fenced P-VOL of a stretched pair",  # a row of the access table
+    "fenced P-VOL of an active/active pair",  # a row of the access table
     "cannot decompress the peer's",  # a protocol error, which the link logs with the name
     "the peer's reservation",  # likewise
 )

@@ -168,7 +168,7 @@ def check_fence(fence: str | None, mode: Mode) -> None:
 
 def check_reads(reads: str | None, mode: Mode) -> None:
     """Raise UserError if --reads is given for a mode that has no read mode."""
-    if reads is not None and mode is not Mode.STRETCHED:
+    if reads is not None and mode is not Mode.ACTIVE_ACTIVE:
         raise UserError(
             f"--reads {reads} does not apply to {mode} volumes", fix="give --active-active, or omit --reads"
         )
@@ -614,7 +614,9 @@ def find_group_site(context: Context, sites: Sequence[InspectedSite], name: str,
 
 def check_group_site(site: InspectedSite | None, source: InspectedSite, name: str, settings: VolumeSettings) -> None:
     """Raise UserError if a new P-VOL at ``source`` cannot join a group whose P-VOLs are at ``site``."""
-    if site is not None and site is not source and settings.mode is not Mode.STRETCHED:  # that kind follows its group
+    if (
+        site is not None and site is not source and settings.mode is not Mode.ACTIVE_ACTIVE
+    ):  # that kind follows its group
         raise UserError(
             f"volume {name} is at {source.facts.name}, but the primaries of group {settings.group} are at"
             f" {site.facts.name}",
@@ -676,7 +678,7 @@ def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[
 
 
 async def wait_until_protected(context: Context, result: VolumeResult) -> VolumeResult:
-    """Wait for the initial copy and, for a stretched pair, its arbiter. Add the state, and a warning if it stays."""
+    """Wait for the initial copy and, for an active/active pair, its arbiter. Add the state, and any warning."""
     wait = Wait(context)
     while True:
         if (control := open_volume(context, result.name).control) is None:

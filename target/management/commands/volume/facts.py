@@ -144,7 +144,7 @@ def summarize_volume(name: str, facts: VolumeSurvey) -> VolumeSummary:
         mode=settings.mode,
         group=settings.group or None,
         fence=settings.fence if facts.has_pair else None,
-        reads=settings.reads if settings.mode is Mode.STRETCHED else None,
+        reads=settings.reads if settings.mode is Mode.ACTIVE_ACTIVE else None,
         lun=settings.lun,
         wwid=facts.wwid,
     )

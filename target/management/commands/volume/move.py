@@ -273,7 +273,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
     if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:
         losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
-    if control is not None and not status.is_stretched:  # an active/active group moves to the peer as a whole
+    if control is not None and not status.is_active_active:  # an active/active group moves to the peer as a whole
         group = [build_pair_status(each) for each in control.group.replicas.values()]
         losses += filter(None, [find_resync_tear([status], group, status.peer_name)])
     if has_own_data:
@@ -281,7 +281,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
     if is_intact and status.replication_state is PairState.PAIR:
         losses.append(Loss(LossKind.REDUNDANCY, f"volume {volume.name} has only one replica until the copy has ended"))
     action = f"copy volume {volume.name} from {config.peer_site_name} to {store.location} at {site}"
-    if status.is_stretched and status.role is PairRole.P_VOL:
+    if status.is_active_active and status.role is PairRole.P_VOL:
         action += f", and make {config.peer_site_name} the primary site of group {pair.group}"
     plan = Plan((action,), tuple(dict.fromkeys(losses)), tuple(space))
     return _Move(volume, pair, store, size_bytes, plan, is_done, discards_writes)

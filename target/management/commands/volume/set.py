@@ -96,7 +96,7 @@ def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeS
     mode = request.mode or settings.mode
     add.check_fence(request.fence, mode)
     add.check_reads(request.reads, mode)
-    settings = replace(settings, reads=(request.reads or settings.reads) if mode is Mode.STRETCHED else "confirmed")
+    settings = replace(settings, reads=(request.reads or settings.reads) if mode is Mode.ACTIVE_ACTIVE else "confirmed")
     if mode is Mode.LOCAL:
         default = choose_local_group(context.array.volumes.groups, request.name, settings)
         group = default if request.group is None else check_name(request.group, "--group")
@@ -281,7 +281,7 @@ async def _replicate_again(
     group_losses = _plan_group(change, sites, name, settings)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     copy = f"the replica of {name} at {target.facts.name}"
-    duration = "for a moment" if settings.mode is Mode.STRETCHED else "as long as that is the passive one"
+    duration = "for a moment" if settings.mode is Mode.ACTIVE_ACTIVE else "as long as that is the passive one"
     losses = (
         Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
         *group_losses,

@@ -42,7 +42,7 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]]
     ),
     ("epoch", "Epoch of the pair's latest committed state.", lambda pair: pair["epoch"]),
     ("witness", "1 if the witness is the pair's arbiter.", lambda pair: pair["arbiter"] == "witness"),
-    ("active_active", "1 if the pair is active/active.", lambda pair: pair["stretched"]),
+    ("active_active", "1 if the pair is active/active.", lambda pair: pair["active_active"]),
     ("protected", "1 if the pair would survive the loss of either array now.", lambda pair: pair["protected"]),
     (
         "standalone",

@@ -27,9 +27,10 @@ from target.testing.array import IscsiArray, Port, Snapshot, VolumeData
 from target.testing.faults import InjectedFault, UnusedFaultWarning
 from target.testing.network import Link, Witness, running_witness
 from target.testing.site import Site
-from target.testing.sites import ArrayPair, StretchedPair
+from target.testing.sites import ActiveActivePair, ArrayPair
 
 __all__ = [
+    "ActiveActivePair",
     "ArrayFactory",
     "ArrayPair",
     "CheckCondition",
@@ -65,7 +66,6 @@ __all__ = [
     "SessionRecord",
     "Site",
     "Snapshot",
-    "StretchedPair",
     "TaskFunction",
     "TaskFunctionResponse",
     "UnusedFaultWarning",

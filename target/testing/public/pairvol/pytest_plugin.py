@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from pairvol.testing import ArrayFactory, ArrayPair, IscsiArray, StretchedPair
+    from pairvol.testing import ActiveActivePair, ArrayFactory, ArrayPair, IscsiArray
 
 
 def _import_api() -> ModuleType:
@@ -47,9 +47,9 @@ def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
 
 
 @pytest.fixture
-def stretched_pair(tmp_path: Path) -> Iterator[StretchedPair]:
+def active_active_pair(tmp_path: Path) -> Iterator[ActiveActivePair]:
     """Two running sites and a witness, with one active/active volume that survives the loss of either site."""
-    with closing(_import_api().StretchedPair(tmp_path)) as pair:
+    with closing(_import_api().ActiveActivePair(tmp_path)) as pair:
         yield pair
 
 

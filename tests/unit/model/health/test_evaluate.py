@@ -41,7 +41,7 @@ MIRRORED = replace(
     pair_name="db",
     group_name="shop",
     volume_name="db",
-    is_stretched=True,
+    is_active_active=True,
     protection=Protection.PROTECTED,
 )
 SUSPENDED = replace(MIRRORED, state=PairState.PSUE, flags=StatusFlag.CONFIGURED, protection=Protection.DISCONNECTED)
@@ -120,7 +120,7 @@ def test_target_of_a_copy_reports_the_progress_and_that_it_depends_on_the_peer()
 
 def test_pairs_with_the_same_problem_share_one_finding_and_can_be_selected() -> None:
     many = tuple(VolumeFacts(f"v{lun}", lun, GIB, f"p{lun}") for lun in range(256))
-    split = replace(MIRRORED, state=PairState.PSUS, is_stretched=False, protection=Protection.NONE)
+    split = replace(MIRRORED, state=PairState.PSUS, is_active_active=False, protection=Protection.NONE)
     pairs = {each.pair: replace(split, pair_name=each.pair, group_name=each.pair) for each in many}
     health = evaluate_health(replace(PARIS, volumes=many), None, pairs, 0.0)
     assert health.findings[0].subject == "v0, v1, v2 and 253 more" and len(commands(health)) == 256
@@ -134,7 +134,7 @@ def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
     def first_condition(local: SiteFacts, status: PairStatus) -> str:
         return next(fix.condition for finding in evaluate(local, None, status).findings for fix in finding.fixes)
 
-    split = replace(MIRRORED, state=PairState.PSUS, is_stretched=False, protection=Protection.NONE)
+    split = replace(MIRRORED, state=PairState.PSUS, is_active_active=False, protection=Protection.NONE)
     writable = replace(split, flags=split.flags | StatusFlag.S_VOL_WRITABLE)
     assert first_condition(PARIS, split) == "To resume"
     assert first_condition(PARIS, writable) == "To resume and discard all writes at berlin"
@@ -234,7 +234,7 @@ def test_outdated_report_of_the_peer_is_ignored_once_the_pair_replicates(service
 
 def test_standby_replica_is_healthy_until_its_p_vol_is_unreachable() -> None:
     standby = replace(DB, service=Service.STANDBY)
-    passive = replace(MIRRORED, role=PairRole.S_VOL, is_stretched=False, protection=Protection.NONE)
+    passive = replace(MIRRORED, role=PairRole.S_VOL, is_active_active=False, protection=Protection.NONE)
     assert evaluate(with_volume(PARIS, standby), BERLIN, passive).level is Level.HEALTHY
     armed = replace(passive, state=PairState.PSUS, flags=passive.flags | StatusFlag.QUORUM)
     assert evaluate(with_volume(PARIS, standby), BERLIN, armed).level is Level.HEALTHY

@@ -1,4 +1,4 @@
-"""The health findings on hosts that have a stretched volume at only one site."""
+"""The health findings on hosts that have an active/active volume at only one site."""
 
 from dataclasses import replace
 
@@ -15,11 +15,13 @@ DB, NOTHING, ALL = AccessFacts(NODE, (0,)), AccessFacts(NODE, ()), AccessFacts("
 OTHER = AccessFacts("iqn.2026-11.org.other:node", ())
 BERLIN = SiteFacts("berlin", "1", (VolumeFacts("db", 0, 1 << 24, "db"),), LinkFacts("paris", "2", is_up=True))
 PARIS = SiteFacts("paris", "2", BERLIN.volumes)
-STRETCHED = replace(P_VOL, state=PairState.PAIR, is_stretched=True)
+ACTIVE_ACTIVE = replace(P_VOL, state=PairState.PAIR, is_active_active=True)
 
 
-def list_findings(berlin: SiteFacts, paris: SiteFacts, *, is_stretched: bool = True) -> list[str]:
-    findings = evaluate_health(berlin, paris, {"db": replace(STRETCHED, is_stretched=is_stretched)}, 0.0).findings
+def list_findings(berlin: SiteFacts, paris: SiteFacts, *, is_active_active: bool = True) -> list[str]:
+    findings = evaluate_health(
+        berlin, paris, {"db": replace(ACTIVE_ACTIVE, is_active_active=is_active_active)}, 0.0
+    ).findings
     return [each.text for each in findings if each.kind in (Kind.HOST_NOT_ADMITTED, Kind.HOST_AT_ONE_SITE)]
 
 
@@ -42,7 +44,7 @@ def list_findings(berlin: SiteFacts, paris: SiteFacts, *, is_stretched: bool = T
 def test_rules_that_admit_a_host_at_one_site_are_reported(at_berlin, at_paris, expected) -> None:
     berlin, paris = replace(BERLIN, access=at_berlin), replace(PARIS, access=at_paris)
     assert list_findings(berlin, paris) == expected
-    assert list_findings(berlin, paris, is_stretched=False) == []
+    assert list_findings(berlin, paris, is_active_active=False) == []
 
 
 def test_host_with_paths_to_one_site_is_one_finding_that_a_masked_initiator_does_not_see() -> None:

@@ -21,7 +21,7 @@ from target.model.management.catalog_version import CatalogVersion
 from target.model.management.groups import Member
 from target.model.management.rules import MAX_ACCESS_RULES, SiteInventory, check_change, find_conflicts, list_held
 
-DB = VolumeEntry(VolumeSettings(0, 512, mode=Mode.STRETCHED, group="shop"), Creation("1"))
+DB = VolumeEntry(VolumeSettings(0, 512, mode=Mode.ACTIVE_ACTIVE, group="shop"), Creation("1"))
 BASE = Catalog({"db": DB})
 BERLIN = SiteInventory("berlin", "1", "paris", "2", (Member.of("db", DB.settings), Member("mail", 1)))
 BACKUP = BackupSchedule("1", 60, "oslo", "secret")

@@ -20,7 +20,7 @@ from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import CopyManagerTask
 from tests.support.two_sites.array import BLOCK, Site
-from tests.support.two_sites.pairs import Pair, Stretched, stretched_pair
+from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, PATH_UNAVAILABLE, READ, WRITE, Answer, Host, host
 
 PATH_FAILURES = {(2, 0x0400), (2, 0x0403), (2, 0x040B), (2, 0x040C)}
@@ -44,7 +44,7 @@ def cdb_of(row: CommandRow) -> bytes:
 # Conditions. Each starts from PAIR with the P-VOL at A, and returns the array whose replica is not current.
 
 
-async def lose_tiebreak(pair: Stretched, winner: Site, loser: Site) -> Site:
+async def lose_tiebreak(pair: ActiveActive, winner: Site, loser: Site) -> Site:
     pair.witness.set_reachable_from(winner)
     pair.wire.cut()
     await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
@@ -53,15 +53,15 @@ async def lose_tiebreak(pair: Stretched, winner: Site, loser: Site) -> Site:
     return loser
 
 
-async def fenced_p_vol(pair: Stretched) -> Site:
+async def fenced_p_vol(pair: ActiveActive) -> Site:
     return await lose_tiebreak(pair, pair.b, pair.a)
 
 
-async def fenced_s_vol(pair: Stretched) -> Site:
+async def fenced_s_vol(pair: ActiveActive) -> Site:
     return await lose_tiebreak(pair, pair.a, pair.b)
 
 
-async def restart_after_takeover(pair: Stretched, winner: Site, loser: Site) -> Site:
+async def restart_after_takeover(pair: ActiveActive, winner: Site, loser: Site) -> Site:
     """Restart the loser, which still has the pair in PAIR. Its first command arrives during its tiebreak."""
     await loser.crash()
     await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
@@ -69,21 +69,21 @@ async def restart_after_takeover(pair: Stretched, winner: Site, loser: Site) -> 
     return loser
 
 
-async def restarted_p_vol(pair: Stretched) -> Site:
+async def restarted_p_vol(pair: ActiveActive) -> Site:
     return await restart_after_takeover(pair, pair.b, pair.a)
 
 
-async def restarted_s_vol(pair: Stretched) -> Site:
+async def restarted_s_vol(pair: ActiveActive) -> Site:
     return await restart_after_takeover(pair, pair.a, pair.b)
 
 
-async def split_and_disconnected_s_vol(pair: Stretched) -> Site:
+async def split_and_disconnected_s_vol(pair: ActiveActive) -> Site:
     await pair.split()
     await pair.disconnect()
     return pair.b
 
 
-async def isolated_p_vol(pair: Stretched) -> Site:
+async def isolated_p_vol(pair: ActiveActive) -> Site:
     pair.witness.set_reachable_from()
     pair.a.control.group.replicas.set_isolated(True)
     pair.wire.cut()
@@ -109,7 +109,7 @@ async def suspended_s_vol(pair: Pair) -> Site:
     return pair.b
 
 
-STRETCHED_CONDITIONS = (
+ACTIVE_ACTIVE_CONDITIONS = (
     fenced_p_vol,
     fenced_s_vol,
     restarted_p_vol,
@@ -124,13 +124,13 @@ ACTIVE_PASSIVE_CONDITIONS = (rolled_back_p_vol, suspended_s_vol)
 
 @pytest.mark.parametrize("obstacle", ["none", "persistent reservation", "RESERVE", "write protection"])
 @pytest.mark.parametrize(
-    ("is_stretched", "condition"),
-    [*((True, each) for each in STRETCHED_CONDITIONS), *((False, each) for each in ACTIVE_PASSIVE_CONDITIONS)],
+    ("is_active_active", "condition"),
+    [*((True, each) for each in ACTIVE_ACTIVE_CONDITIONS), *((False, each) for each in ACTIVE_PASSIVE_CONDITIONS)],
 )
 async def test_replica_that_is_not_current_reports_a_path_failure(
-    is_stretched: bool, condition: Callable[[Pair], Awaitable[Site]], obstacle: str
+    is_active_active: bool, condition: Callable[[Pair], Awaitable[Site]], obstacle: str
 ) -> None:
-    pair = Stretched() if is_stretched else Pair(quorum=False)
+    pair = ActiveActive() if is_active_active else Pair(quorum=False)
     async with pair:
         await pair.mirror()
         if obstacle == "persistent reservation":
@@ -169,7 +169,7 @@ async def copy_manager_answer(client: Host, cdb: bytes) -> Answer:
 @pytest.mark.parametrize(("winner", "expected"), [("a", PATH_UNAVAILABLE), ("b", CONFLICT)])
 async def test_conflict_is_held_until_the_replica_is_known_to_be_current(winner: str, expected: Answer) -> None:
     """The link is silent, and B has not noticed yet."""
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         holder, client = host(pair.a, "holder", 1), host(pair.b, "client", 2)
         assert (await holder.register(), await holder.reserve()) == (GOOD, GOOD)
         with pair.wire.delay_frames_from(pair.a.name):
@@ -181,7 +181,7 @@ async def test_conflict_is_held_until_the_replica_is_known_to_be_current(winner:
 
 
 async def test_restarted_array_is_ready_only_when_it_has_the_current_keys() -> None:
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         pair.witness.set_reachable_from(pair.a)
         await restarted_s_vol(pair)
         assert await host(pair.a, "other", 1).register() is GOOD
@@ -195,7 +195,7 @@ async def test_restarted_array_is_ready_only_when_it_has_the_current_keys() -> N
 
 @pytest.mark.parametrize("cdb", [TEST_UNIT_READY, READ, WRITE])
 async def test_array_without_peer_and_witness_reports_a_path_failure_after_the_hold(cdb: bytes) -> None:
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         pair.witness.set_reachable_from(pair.b)
         pair.wire.cut()
         await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover")

@@ -19,7 +19,7 @@ from target.replication.control.alua_sync import AluaSync
 from target.scsi.unit.lun_mask import LunMask
 from tests.support.two_sites import reserving_hosts
 from tests.support.two_sites.array import Site
-from tests.support.two_sites.pairs import Pair, stretched_pair
+from tests.support.two_sites.pairs import Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import Host
 
 REPORT = bytes.fromhex("a30a00000000000010000000")
@@ -151,7 +151,7 @@ async def test_state_change_raises_one_unit_attention_on_all_but_requesting_nexu
 
 @pytest.mark.parametrize("near", [True, False, None])
 async def test_unit_attention_is_raised_exactly_if_the_report_has_changed(near: bool | None) -> None:
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         give_each_array_a_port_group(pair)
         server, client = pair.b.server, host(pair.b, "client", 0, port=2)
         sync = AluaSync(server.port_groups, server.peer_port_groups, lambda frame: None)

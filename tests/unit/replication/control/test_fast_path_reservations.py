@@ -14,7 +14,7 @@ from target.scsi.unit.task import TaskOutcome
 from tests.support.plain_write import execute_batched
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import reserve, write
-from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.pairs import ActiveActive
 from tests.support.two_sites.reserving_hosts import (
     EXCLUSIVE_ACCESS,
     GOOD,
@@ -29,9 +29,9 @@ SITES = pytest.mark.parametrize("name", ["a", "b"])
 
 
 @pytest.fixture
-async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Stretched]:
+async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ActiveActive]:
     monkeypatch.setattr(DiskWatchdog, "tick", lambda self: None)  # a stall lasts until the test ends it
-    pair = Stretched()
+    pair = ActiveActive()
     pair.enable_fast_path()
     async with pair:
         await pair.mirror()
@@ -50,7 +50,7 @@ def start_write(writer: Host) -> "asyncio.Task[TaskOutcome]":
     return asyncio.create_task(execute_batched(writer.site.server, writer.task(WRITE, block("new"))))
 
 
-async def texts(pair: Stretched) -> set[str]:
+async def texts(pair: ActiveActive) -> set[str]:
     return {site.stored(0) for site in (pair.a, pair.b)}
 
 
@@ -63,7 +63,7 @@ def can_write(writer: Host) -> bool | None:
 @SITES
 @pytest.mark.parametrize(("kind", "rival_access"), [(EXCLUSIVE_ACCESS, None), (WRITE_EXCLUSIVE, False)])
 async def test_fast_path_grants_the_access_of_the_reservation(
-    pair: Stretched, name: str, kind: int, rival_access: bool | None
+    pair: ActiveActive, name: str, kind: int, rival_access: bool | None
 ) -> None:
     holder, rival = await register(getattr(pair, name), getattr(pair, name), kind)
     assert (can_write(holder), can_write(rival)) == (True, rival_access)
@@ -72,14 +72,14 @@ async def test_fast_path_grants_the_access_of_the_reservation(
 
 
 @SITES
-async def test_scsi2_reservation_admits_only_its_holder_to_the_fast_path(pair: Stretched, name: str) -> None:
+async def test_scsi2_reservation_admits_only_its_holder_to_the_fast_path(pair: ActiveActive, name: str) -> None:
     site: Site = getattr(pair, name)
     assert await reserve(site)
     assert can_write(Host(site, site.nexus(), 0))
     assert [can_write(host(each, "other", 0)) for each in (pair.a, pair.b)] == [None, None]
 
 
-async def test_neither_holder_uses_the_fast_path_while_a_preemption_is_in_doubt(pair: Stretched) -> None:
+async def test_neither_holder_uses_the_fast_path_while_a_preemption_is_in_doubt(pair: ActiveActive) -> None:
     holder, rival = await register(pair.a, pair.a)
     with pair.wire.delay_frames_from(pair.b.name, lambda: pair.a.lu.reservation.in_doubt is not None):
         preempting = asyncio.create_task(rival.preempt(holder))
@@ -93,7 +93,7 @@ async def test_neither_holder_uses_the_fast_path_while_a_preemption_is_in_doubt(
 @pytest.mark.parametrize("rival_name", ["a", "b"])
 @pytest.mark.parametrize("stalled_name", ["a", "b"])
 async def test_preempt_and_abort_waits_for_a_batch_on_a_stalled_disk(
-    pair: Stretched, name: str, rival_name: str, stalled_name: str
+    pair: ActiveActive, name: str, rival_name: str, stalled_name: str
 ) -> None:
     holder, rival = await register(getattr(pair, name), getattr(pair, rival_name))
     disk = getattr(pair, stalled_name).disk.volume
@@ -111,7 +111,7 @@ async def test_preempt_and_abort_waits_for_a_batch_on_a_stalled_disk(
 
 
 @pytest.mark.parametrize("stale_field", ["reservation_seq", "epoch"])
-async def test_batch_admitted_under_a_stale_state_is_not_applied(pair: Stretched, stale_field: str) -> None:
+async def test_batch_admitted_under_a_stale_state_is_not_applied(pair: ActiveActive, stale_field: str) -> None:
     """The P-VOL's array may have preempted the host alone, and the S-VOL's array has not adopted that yet."""
     holder, _ = await register(pair.b, pair.a)
 
@@ -128,7 +128,7 @@ async def test_batch_admitted_under_a_stale_state_is_not_applied(pair: Stretched
 
 @pytest.mark.parametrize("obstacle", ["range lock", "disk"])
 async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_preemption(
-    pair: Stretched, obstacle: str
+    pair: ActiveActive, obstacle: str
 ) -> None:
     """The batch waits for a range lock on the P-VOL's general path, and for the disk on its fast path."""
     holder, rival = await register(pair.b, pair.a)
@@ -155,7 +155,7 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
 
 
 @SITES
-async def test_preempt_and_abort_waits_for_all_pieces_of_a_long_forwarded_write(pair: Stretched, name: str) -> None:
+async def test_preempt_and_abort_waits_for_all_pieces_of_a_long_forwarded_write(pair: ActiveActive, name: str) -> None:
     holder, rival = await register(pair.b, getattr(pair, name))
     window, count = SendWindow(), 3 * MIN_WINDOW_BYTES // BLOCK
     window.piece_bytes = MIN_WINDOW_BYTES

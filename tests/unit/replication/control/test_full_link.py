@@ -1,4 +1,4 @@
-"""Host writes to a stretched pair that wait for the link scheduler."""
+"""Host writes to an active/active pair that wait for the link scheduler."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -17,14 +17,14 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute
-from tests.support.two_sites.pairs import Stretched, stretched_pair
+from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
 WRITE_BLOCK_0 = "2a000000000000000100"
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
-    async with stretched_pair() as pair:
+async def pair() -> AsyncIterator[ActiveActive]:
+    async with active_active_pair() as pair:
         for site in (pair.a, pair.b):
             await execute(site, WRITE_BLOCK_0, block("old"))
         yield pair
@@ -41,7 +41,7 @@ async def queue_write(site: Site, text: str) -> "asyncio.Task[TaskOutcome]":
     return write
 
 
-async def test_split_does_not_wait_for_a_queued_write_and_does_not_fail_it(pair: Stretched) -> None:
+async def test_split_does_not_wait_for_a_queued_write_and_does_not_fail_it(pair: ActiveActive) -> None:
     write = await queue_write(pair.a, "new")
     await pair.a.do(PairVerb.SPLIT)
     pair.a.array.link.scheduler.set_window(None)
@@ -50,7 +50,7 @@ async def test_split_does_not_wait_for_a_queued_write_and_does_not_fail_it(pair:
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-async def test_abort_ends_a_queued_write_without_waiting_for_the_link(pair: Stretched, name: str) -> None:
+async def test_abort_ends_a_queued_write_without_waiting_for_the_link(pair: ActiveActive, name: str) -> None:
     site = getattr(pair, name)
     write = await queue_write(site, "new")
     await asyncio.wait_for(site.server.manage_tasks(site.nexus(), TaskFunction.ABORT_TASK, 0, 7), 10)
@@ -62,7 +62,7 @@ async def test_abort_ends_a_queued_write_without_waiting_for_the_link(pair: Stre
     ("replies", "status", "data"), [(True, ScsiStatus.GOOD, "new"), (False, ScsiStatus.BUSY, "old")]
 )
 async def test_long_queued_write_is_forwarded_only_if_its_host_replies_to_a_ping(
-    pair: Stretched, replies: bool, status: ScsiStatus, data: str
+    pair: ActiveActive, replies: bool, status: ScsiStatus, data: str
 ) -> None:
     async def ping_nexus(nexus: ITNexus) -> bool:
         return replies
@@ -79,7 +79,7 @@ async def test_long_queued_write_is_forwarded_only_if_its_host_replies_to_a_ping
 
 
 @pytest.mark.parametrize(("name", "kind"), [("a", FrameType.WRITE), ("b", FrameType.FORWARD_WRITES)])
-async def test_long_write_crosses_a_slow_link_in_pieces(pair: Stretched, name: str, kind: FrameType) -> None:
+async def test_long_write_crosses_a_slow_link_in_pieces(pair: ActiveActive, name: str, kind: FrameType) -> None:
     site, window = getattr(pair, name), SendWindow()
     window.piece_bytes = MIN_WINDOW_BYTES
     site.array.link.scheduler.set_window(window)
@@ -94,7 +94,7 @@ async def test_long_write_crosses_a_slow_link_in_pieces(pair: Stretched, name: s
 
 
 async def test_forwarded_write_that_an_arbiter_change_overtakes_does_not_fail(
-    pair: Stretched, monkeypatch: pytest.MonkeyPatch
+    pair: ActiveActive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     receive = pair.a.array.receive
 
@@ -111,7 +111,7 @@ async def test_forwarded_write_that_an_arbiter_change_overtakes_does_not_fail(
 
 
 async def test_partly_forwarded_write_does_not_report_a_unit_attention(
-    pair: Stretched, monkeypatch: pytest.MonkeyPatch
+    pair: ActiveActive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A unit attention means that the command was not executed."""
     window, receive = SendWindow(), pair.a.array.receive
@@ -132,7 +132,7 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
 
 
 async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_to_a_ping(
-    pair: Stretched, monkeypatch: pytest.MonkeyPatch
+    pair: ActiveActive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     receive, at_a, at_b = pair.a.array.receive, pair.a.replica.peer.heartbeat, pair.b.replica.peer.heartbeat
 
@@ -155,7 +155,7 @@ async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_
 
 @pytest.mark.parametrize("name", ["a", "b"])
 async def test_write_that_leaves_the_fast_path_does_not_keep_its_share_of_the_link(
-    pair: Stretched, name: str, monkeypatch: pytest.MonkeyPatch
+    pair: ActiveActive, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, window = getattr(pair, name), SendWindow()
     window.free_bytes = BLOCK
@@ -168,7 +168,7 @@ async def test_write_that_leaves_the_fast_path_does_not_keep_its_share_of_the_li
 
 @pytest.mark.parametrize(("refusals", "status"), [(1, ScsiStatus.GOOD), (99, ScsiStatus.CHECK_CONDITION)])
 async def test_long_write_with_a_refused_piece_is_sent_again_and_never_gets_busy(
-    pair: Stretched, monkeypatch: pytest.MonkeyPatch, refusals: int, status: ScsiStatus
+    pair: ActiveActive, monkeypatch: pytest.MonkeyPatch, refusals: int, status: ScsiStatus
 ) -> None:
     """BUSY would mean that nothing was written."""
     window, receive, at_a, at_b = (

@@ -1,4 +1,4 @@
-"""Adding a pair to a running stretched group, and deleting one, without disturbing the members."""
+"""Adding a pair to a running active/active group, and deleting one, without disturbing the members."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,7 +18,7 @@ OLD = ("data", "log")
 class GrowingGroup(Group):
     async def configure_both(self) -> tuple[Site, Site]:
         """Attach the pair "extra" at both arrays, as a reload does. Its name sorts between the others'."""
-        new = self.configure("extra", GROUP, stretched=True)
+        new = self.configure("extra", GROUP, active_active=True)
         for member in new:
             await member.array.attach(member)
         for array in self.arrays:
@@ -52,7 +52,7 @@ class GrowingGroup(Group):
 
 @pytest.fixture
 async def group() -> AsyncIterator[GrowingGroup]:
-    async with GrowingGroup(dict.fromkeys(OLD, False), stretched=True) as group:
+    async with GrowingGroup(dict.fromkeys(OLD, False), active_active=True) as group:
         await group.a.do(PairVerb.CREATE)
         await group.until_joined(group.a)
         for pair in OLD:
@@ -77,7 +77,7 @@ async def test_new_pair_joins_and_leaves_without_a_change_of_the_members(group: 
 @pytest.mark.parametrize("site", ["a", "b"])
 async def test_group_reconnects_and_fails_over_with_a_pair_at_one_array(group: GrowingGroup, site: str) -> None:
     array = getattr(group, site)
-    await array.attach(array.configure("extra", GROUP, quorum=False, stretched=True))
+    await array.attach(array.configure("extra", GROUP, quorum=False, active_active=True))
     await group.fail_over()
     await group.a.start()
     await group.connect()

@@ -13,7 +13,7 @@ from target.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block
 from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.link import answers_proposal, is_type
-from tests.support.two_sites.pairs import Pair, Stretched, refusal, stretched_pair
+from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair, refusal
 
 OLD = REGIONS * REGION_BYTES
 NEW = OLD + 40 * REGION_BYTES + BLOCK
@@ -21,8 +21,8 @@ LAST = NEW // BLOCK - 1
 
 
 @pytest.fixture
-async def stretched() -> AsyncIterator[Stretched]:
-    async with stretched_pair() as pair:
+async def active_active() -> AsyncIterator[ActiveActive]:
+    async with active_active_pair() as pair:
         yield pair
 
 
@@ -44,53 +44,57 @@ async def are_equal(pair: Pair) -> bool:
 
 
 @pytest.mark.parametrize("order", ["ab", "ba"])
-async def test_pair_grows_to_its_smaller_volume_and_stays_failover_ready(stretched: Stretched, order: str) -> None:
-    first, second = (getattr(stretched, name) for name in order)
-    arbiter, records = first.replica.record.committed.arbiter, len(stretched.a.disk.records)
+async def test_pair_grows_to_its_smaller_volume_and_stays_failover_ready(
+    active_active: ActiveActive, order: str
+) -> None:
+    first, second = (getattr(active_active, name) for name in order)
+    arbiter, records = first.replica.record.committed.arbiter, len(active_active.a.disk.records)
     for site in (first, second):
         site.server.nexus_established(site.nexus())
     await first.grow(2 * NEW)
-    await stretched.quiet()
+    await active_active.quiet()
     assert served(first) == served(second) == OLD
     assert await write(first, 1, "one") and await read(second, 1) == "one"
     assert await reserve(second)
-    stretched.wire.delivered.clear()
+    active_active.wire.delivered.clear()
     await second.grow(NEW)
-    await until_served(stretched, NEW)
-    assert not any(frame.type is FrameType.WRITE for frame in stretched.wire.delivered)
+    await until_served(active_active, NEW)
+    assert not any(frame.type is FrameType.WRITE for frame in active_active.wire.delivered)
     for site in (first, second):
         assert site.lu.unit_attentions.take(site.nexus()) == AscAscq.CAPACITY_DATA_HAS_CHANGED
     assert not await write(first, LAST, "conflict")
     assert await write(second, LAST, "last") and first.stored(LAST) == "last"
-    kept = {(each.state, each.committed.arbiter) for each in stretched.a.disk.records[records:]}
+    kept = {(each.state, each.committed.arbiter) for each in active_active.a.disk.records[records:]}
     assert kept == {(PairState.PAIR, arbiter)}
 
 
-async def test_old_content_of_the_added_range_is_equal_before_hosts_see_it(stretched: Stretched) -> None:
-    a, b = stretched.a, stretched.b
-    await grow_both(stretched)
+async def test_old_content_of_the_added_range_is_equal_before_hosts_see_it(active_active: ActiveActive) -> None:
+    a, b = active_active.a, active_active.b
+    await grow_both(active_active)
     await a.disk.volume.write(OLD, block("kept") + bytes(3 * REGION_BYTES))
     await b.disk.volume.write(OLD, b"x" * (NEW - OLD))
     b.disk.volume.hold("write")
     await b.disk.volume.until_held("write")
     assert served(a) == served(b) == OLD
     b.disk.volume.release("write")
-    await until_served(stretched, NEW)
-    assert await are_equal(stretched) and await read(b, OLD // BLOCK) == "kept"
-    sent = [frame for frame in stretched.wire.delivered if frame.flags & WriteFlag.GROWTH]
+    await until_served(active_active, NEW)
+    assert await are_equal(active_active) and await read(b, OLD // BLOCK) == "kept"
+    sent = [frame for frame in active_active.wire.delivered if frame.flags & WriteFlag.GROWTH]
     assert sum(len(frame.payload) for frame in sent if frame.type is FrameType.WRITE) == REGION_BYTES
 
 
-async def test_failed_copy_of_the_added_range_is_retried_without_suspending_the_pair(stretched: Stretched) -> None:
-    a, b = stretched.a, stretched.b
-    await grow_both(stretched)
+async def test_failed_copy_of_the_added_range_is_retried_without_suspending_the_pair(
+    active_active: ActiveActive,
+) -> None:
+    a, b = active_active.a, active_active.b
+    await grow_both(active_active)
     await a.disk.volume.write(OLD, block("kept"))
     b.disk.volume.fail("write", at=OLD)
     await wait_until(lambda: "MEDIUM_FAILURE" in a.control.growth.problem, what="the failure")
     assert served(a) == OLD and await write(b, 0, "still mirrored") and a.replica.is_failover_ready
     b.disk.volume.repair()
-    await until_served(stretched, NEW)
-    assert await are_equal(stretched)
+    await until_served(active_active, NEW)
+    assert await are_equal(active_active)
 
 
 async def test_growth_overtaken_by_another_epoch_is_retried_without_a_warning(
@@ -110,34 +114,34 @@ async def test_growth_overtaken_by_another_epoch_is_retried_without_a_warning(
 @pytest.mark.parametrize("victim", ["a", "b"])
 @pytest.mark.parametrize("lost", ["flush", "proposal", "vote"])
 async def test_size_never_decreases_when_an_array_dies_during_growth(
-    stretched: Stretched, victim: str, lost: str
+    active_active: ActiveActive, victim: str, lost: str
 ) -> None:
-    dead, survivor = (stretched.a, stretched.b) if victim == "a" else (stretched.b, stretched.a)
+    dead, survivor = (active_active.a, active_active.b) if victim == "a" else (active_active.b, active_active.a)
     conditions = {"flush": is_type(FrameType.FLUSH), "proposal": is_type(FrameType.PROPOSE)}
-    stretched.wire.cut_at(conditions.get(lost) or answers_proposal(stretched.wire), delivered=False)
-    await grow_both(stretched)
-    await stretched.quiet()
-    assert not stretched.wire.up
+    active_active.wire.cut_at(conditions.get(lost) or answers_proposal(active_active.wire), delivered=False)
+    await grow_both(active_active)
+    await active_active.quiet()
+    assert not active_active.wire.up
     seen = max(served(dead), served(survivor))
     assert seen == (NEW if lost == "vote" else OLD)
     await dead.crash()
     await wait_until(lambda: survivor.replica.is_standalone and not survivor.replica.is_in_doubt, what="the takeover")
     assert served(survivor) >= seen and await write(survivor, seen // BLOCK - 1, "alone")
     await dead.start()
-    await stretched.connect()
-    await until_served(stretched, NEW)
-    await stretched.until_failover_ready()
-    assert await are_equal(stretched) and await read(dead, seen // BLOCK - 1) == "alone"
+    await active_active.connect()
+    await until_served(active_active, NEW)
+    await active_active.until_failover_ready()
+    assert await are_equal(active_active) and await read(dead, seen // BLOCK - 1) == "alone"
 
 
-async def test_write_forwarded_to_the_added_range_waits_for_the_leaders_commit(stretched: Stretched) -> None:
-    a, b = stretched.a, stretched.b
-    await grow_both(stretched)
-    await stretched.until_proposed()
+async def test_write_forwarded_to_the_added_range_waits_for_the_leaders_commit(active_active: ActiveActive) -> None:
+    a, b = active_active.a, active_active.b
+    await grow_both(active_active)
+    await active_active.until_proposed()
     a.state_dir.running.clear()
     await wait_until(lambda: served(b) == NEW, what="the commit at the S-VOL")
     writing = asyncio.create_task(write(b, LAST, "early"))
-    await stretched.quiet()
+    await active_active.quiet()
     assert served(a) == OLD
     a.state_dir.running.set()
     assert await writing and a.stored(LAST) == "early"
@@ -201,9 +205,9 @@ async def grow_alone(site: Site) -> None:
 
 @pytest.mark.parametrize("victim", ["a", "b"])
 async def test_survivor_grows_alone_and_the_peer_serves_only_with_the_new_size(
-    stretched: Stretched, victim: str
+    active_active: ActiveActive, victim: str
 ) -> None:
-    dead, survivor = (stretched.a, stretched.b) if victim == "a" else (stretched.b, stretched.a)
+    dead, survivor = (active_active.a, active_active.b) if victim == "a" else (active_active.b, active_active.a)
     await dead.crash()
     await wait_until(lambda: survivor.control.growth.can_grow_alone, what="the takeover")
     await grow_alone(survivor)
@@ -211,14 +215,14 @@ async def test_survivor_grows_alone_and_the_peer_serves_only_with_the_new_size(
     await survivor.start()
     assert served(survivor) == NEW
     await dead.start()
-    await stretched.connect()
+    await active_active.connect()
     await wait_until(lambda: dead.replica.record.may_lack_data(dead.identity.serial), what="the handshake")
     assert not (dead.replica.is_connected or survivor.replica.is_connected)
     assert await write(survivor, LAST, "alone")
     await dead.grow(NEW)
     await dead.disk.volume.write(OLD, b"x" * (NEW - OLD))
-    await stretched.until_failover_ready()
-    assert served(dead) == NEW and await are_equal(stretched) and await read(dead, LAST) == "alone"
+    await active_active.until_failover_ready()
+    assert served(dead) == NEW and await are_equal(active_active) and await read(dead, LAST) == "alone"
 
 
 async def test_s_vol_does_not_grow_alone(pair: Pair) -> None:

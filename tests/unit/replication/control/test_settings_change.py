@@ -15,16 +15,16 @@ from target.scsi.unit.task import ScsiTask
 from tests.support.two_sites.array import BLOCK, Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, reserve, write, write_with_retry
 from tests.support.two_sites.link import answers_proposal, is_type
-from tests.support.two_sites.pairs import Pair, Stretched, TwoSites
+from tests.support.two_sites.pairs import ActiveActive, Pair, TwoSites
 
 _SEEK_TO_START = "010000000000"
 
 
-def _make_sites(*, stretched: bool) -> TwoSites:
+def _make_sites(*, active_active: bool) -> TwoSites:
     """Return sites with the groups ``old`` (``data`` and ``log``) and ``other`` (``index``)."""
     sites = TwoSites()
     for pair, group in (("data", "old"), ("log", "old"), ("index", "other")):
-        sites.configure(pair, group, stretched=stretched)
+        sites.configure(pair, group, active_active=active_active)
     for array in sites.arrays:
         array.enable_auto_resync()
     return sites
@@ -42,7 +42,7 @@ def _configure(sides: list[Site], **changes: Any) -> None:
 async def _until_in_force(sites: TwoSites) -> None:
     def is_done(site: Site) -> bool:
         replica = site.replica
-        is_protected = replica.is_failover_ready or not site.identity.is_stretched
+        is_protected = replica.is_failover_ready or not site.identity.is_active_active
         is_settled = replica.is_member and not (replica.record.committed.is_joining or replica.is_in_doubt)
         is_in_sync = replica.state is PairState.PAIR and replica.is_connected
         return replica.settings == site.identity.settings and is_settled and is_in_sync and is_protected
@@ -50,9 +50,9 @@ async def _until_in_force(sites: TwoSites) -> None:
     await wait_until(lambda: all(map(is_done, sites.members)), what="the new settings")
 
 
-@pytest.mark.parametrize("stretched", [False, True])
+@pytest.mark.parametrize("active_active", [False, True])
 @pytest.mark.parametrize("group", ["other", "new"])
-async def test_change_of_group_stays_in_pair_and_fails_no_command(stretched: bool, group: str) -> None:
+async def test_change_of_group_stays_in_pair_and_fails_no_command(active_active: bool, group: str) -> None:
     failures: list[tuple[str, str, str]] = []
     changed = asyncio.Event()
 
@@ -70,12 +70,12 @@ async def test_change_of_group_stays_in_pair_and_fails_no_command(stretched: boo
                 if outcome.status is not ScsiStatus.GOOD:
                     failures.append((site.name, cdb, outcome.sense.hex()))
 
-    async with _make_sites(stretched=stretched) as sites:
+    async with _make_sites(active_active=active_active) as sites:
         await sites.mirror()
         a, b = _sides(sites, "data")
         wwid = a.replica.wwid
         saves = len(a.disk.records)
-        hosts = [asyncio.create_task(use(b if stretched and lba % 2 else a, lba)) for lba in range(6)]
+        hosts = [asyncio.create_task(use(b if active_active and lba % 2 else a, lba)) for lba in range(6)]
         _configure([a, b], group=group)
         for _ in range(1000):  # virtual time stands still while the hosts run
             await asyncio.sleep(0)
@@ -91,7 +91,7 @@ async def test_change_of_group_stays_in_pair_and_fails_no_command(stretched: boo
 
 
 async def test_active_active_pair_gets_the_primary_and_the_arbiter_of_its_new_group() -> None:
-    async with _make_sites(stretched=True) as sites:
+    async with _make_sites(active_active=True) as sites:
         await sites.mirror()
         await _sides(sites, "index")[1].do(PairVerb.SWAP_RESYNC)
         _configure(_sides(sites, "data"), group="other")
@@ -105,7 +105,7 @@ async def test_active_active_pair_gets_the_primary_and_the_arbiter_of_its_new_gr
 @pytest.mark.parametrize("last", ["active", "passive"])
 async def test_pairs_of_different_modes_never_share_a_tiebreak(groups: tuple[str, str], last: str) -> None:
     sites = TwoSites()
-    sites.configure("active", "one", stretched=True)
+    sites.configure("active", "one", active_active=True)
     sites.configure("passive", "two")
     async with sites:
         await sites.mirror()
@@ -122,7 +122,7 @@ async def test_pairs_of_different_modes_never_share_a_tiebreak(groups: tuple[str
 
 @pytest.mark.parametrize("has_witness", [False, True])
 async def test_active_active_pair_keeps_its_arbiter_until_its_new_group_has_one(has_witness: bool) -> None:
-    async with _make_sites(stretched=True) as sites:
+    async with _make_sites(active_active=True) as sites:
         await sites.mirror()
         sides = _sides(sites, "data")
         index = _sides(sites, "index")[0]
@@ -138,7 +138,7 @@ async def test_active_active_pair_keeps_its_arbiter_until_its_new_group_has_one(
 
 
 async def test_change_of_group_is_pending_until_the_pair_has_an_arbiter() -> None:
-    async with Stretched() as pair:
+    async with ActiveActive() as pair:
         await pair.mirror()
         pair.witness.set_reachable_from()  # the new group waits for the witness before it selects the P-VOL's array
         _configure([pair.a, pair.b], group="new")
@@ -147,7 +147,7 @@ async def test_change_of_group_is_pending_until_the_pair_has_an_arbiter() -> Non
 
 
 async def test_settings_of_one_array_alone_change_nothing() -> None:
-    async with _make_sites(stretched=False) as sites:
+    async with _make_sites(active_active=False) as sites:
         await sites.mirror()
         a, b = _sides(sites, "data")
         a.configure(group="other", fence=FenceLevel.DATA)
@@ -159,14 +159,14 @@ async def test_settings_of_one_array_alone_change_nothing() -> None:
         }
 
 
-@pytest.mark.parametrize("stretched", [False, True])
+@pytest.mark.parametrize("active_active", [False, True])
 @pytest.mark.parametrize("lost", ["proposal", "vote"])
 @pytest.mark.parametrize("winner", [0, 1])
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_link_loss_during_change_of_group_loses_no_write(
-    stretched: bool, lost: str, winner: int, restarts: bool
+    active_active: bool, lost: str, winner: int, restarts: bool
 ) -> None:
-    async with _make_sites(stretched=stretched) as sites:
+    async with _make_sites(active_active=active_active) as sites:
         await sites.mirror()
         sides = _sides(sites, "data")
         await write_with_retry(sites, sides[0], 1, "old")
@@ -174,7 +174,7 @@ async def test_link_loss_during_change_of_group_loses_no_write(
         sites.wire.cut_at(frame, delivered=False)
         sites.witness.set_reachable_from(sides[winner])
         _configure(sides, group="other")
-        log = _sides(sites, "log")[winner if stretched else 0].replica
+        log = _sides(sites, "log")[winner if active_active else 0].replica
         await wait_until(lambda: log.state is PairState.PSUE and not log.group.is_partitioned, what="the suspension")
         sites.witness.set_reachable_from(*sides)
         await wait_until(lambda: not any(each.group.is_partitioned for each in sites.replicas), what="the tiebreaks")
@@ -200,7 +200,7 @@ async def test_stricter_fence_level_applies_while_its_commit_is_in_doubt() -> No
 
 async def test_takeover_waits_for_a_lease_whose_commit_is_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Heartbeat, "has_granted_lease", True)
-    async with Stretched() as pair:
+    async with ActiveActive() as pair:
         await pair.mirror()
         pair.wire.cut_at(answers_proposal(pair.wire), delivered=False)
         _configure([pair.a, pair.b], uses_leases=True)
@@ -231,7 +231,7 @@ async def test_quorum_disk_keeps_its_owner() -> None:
 
 
 async def test_active_active_pair_keeps_its_reservation_and_changes_its_read_mode() -> None:
-    async with Stretched() as pair:
+    async with ActiveActive() as pair:
         await pair.mirror()
         assert await reserve(pair.b)
         _configure([pair.a, pair.b], group="new", uses_leases=True)

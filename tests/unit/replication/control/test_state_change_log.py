@@ -7,7 +7,7 @@ import pytest
 
 from storage_model.pair.states import PairState, PairVerb
 from tests.support.two_sites.hosts import reserve, write
-from tests.support.two_sites.pairs import Pair, stretched_pair
+from tests.support.two_sites.pairs import Pair, active_active_pair
 
 
 @pytest.fixture(autouse=True)
@@ -44,7 +44,7 @@ async def test_operations_and_faults_are_logged_with_their_causes(caplog: pytest
 
 
 async def test_new_arbiter_and_owner_are_logged_without_a_pair_state(caplog: pytest.LogCaptureFixture) -> None:
-    async with stretched_pair(quorum=True) as pair:
+    async with active_active_pair(quorum=True) as pair:
         assert await reserve(pair.a)
         await pair.lose_witness()
     text = "\n".join(logged_changes(caplog))
@@ -54,7 +54,7 @@ async def test_new_arbiter_and_owner_are_logged_without_a_pair_state(caplog: pyt
 
 
 async def test_failover_is_logged_as_automatic_takeover(caplog: pytest.LogCaptureFixture) -> None:
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         await pair.a.crash()
         assert await write(pair.b, 1, "after")
         serial = pair.b.identity.serial

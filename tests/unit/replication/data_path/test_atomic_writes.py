@@ -11,15 +11,15 @@ from storage_model.volume import Buffer
 from target.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
-from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.pairs import ActiveActive
 
 WRITE_ATOMIC, READ = "9c00 0000000000000008 0000 0002 0000", "2800 00000008 00 0002 00"
 DATA = b"n" * 2 * BLOCK
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
-    pair = Stretched()
+async def pair() -> AsyncIterator[ActiveActive]:
+    pair = ActiveActive()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, has_atomic_writes=True)
     async with pair:
@@ -43,7 +43,9 @@ def pause_in_atomic_write(site: Site) -> tuple[asyncio.Event, asyncio.Event]:
 
 @pytest.mark.parametrize("slow", ["a", "b"])
 @pytest.mark.parametrize("writer", ["a", "b"])
-async def test_read_at_either_array_never_sees_part_of_an_atomic_write(pair: Stretched, writer: str, slow: str) -> None:
+async def test_read_at_either_array_never_sees_part_of_an_atomic_write(
+    pair: ActiveActive, writer: str, slow: str
+) -> None:
     paused, resume = pause_in_atomic_write(getattr(pair, slow))
     writing = asyncio.create_task(execute(getattr(pair, writer), WRITE_ATOMIC, DATA))
     await asyncio.wait_for(paused.wait(), 10)
@@ -56,7 +58,7 @@ async def test_read_at_either_array_never_sees_part_of_an_atomic_write(pair: Str
     assert pair.a.replica.is_failover_ready
 
 
-async def test_atomic_write_of_a_standalone_array_is_resynced(pair: Stretched) -> None:
+async def test_atomic_write_of_a_standalone_array_is_resynced(pair: ActiveActive) -> None:
     await pair.a.crash()
     await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover")
     assert (await execute(pair.b, WRITE_ATOMIC, DATA)).status is ScsiStatus.GOOD

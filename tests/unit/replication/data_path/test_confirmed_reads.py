@@ -1,4 +1,4 @@
-"""Reads of a stretched pair complete after the peer confirms them, or at once under a lease."""
+"""Reads of an active/active pair complete after the peer confirms them, or at once under a lease."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -15,11 +15,11 @@ from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.runtime.completion import Completion
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute
-from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.pairs import ActiveActive
 
 
-async def _started(*, leased: bool) -> Stretched:
-    pair = Stretched()
+async def _started(*, leased: bool) -> ActiveActive:
+    pair = ActiveActive()
     for site in (pair.a, pair.b):
         site.disk.volume.enable_fast_path()
         site.identity = replace(site.identity, uses_leases=leased)
@@ -30,20 +30,20 @@ async def _started(*, leased: bool) -> Stretched:
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
+async def pair() -> AsyncIterator[ActiveActive]:
     pair = await _started(leased=False)
     yield pair
     await pair.stop()
 
 
 @pytest.fixture
-async def leased() -> AsyncIterator[Stretched]:
+async def leased() -> AsyncIterator[ActiveActive]:
     pair = await _started(leased=True)
     yield pair
     await pair.stop()
 
 
-def record_confirms(pair: Stretched) -> list[int]:
+def record_confirms(pair: ActiveActive) -> list[int]:
     """Return a list that collects the payload length of every CONFIRM frame from now on."""
     seen: list[int] = []
 
@@ -75,13 +75,13 @@ async def texts(*reads: "Completion[str] | None") -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-async def test_reads_of_one_loop_iteration_share_one_confirm_frame(pair: Stretched, name: str) -> None:
+async def test_reads_of_one_loop_iteration_share_one_confirm_frame(pair: ActiveActive, name: str) -> None:
     site, confirms = getattr(pair, name), record_confirms(pair)
     assert await texts(*(submit_read(site, 1) for _ in range(5))) == ["old"] * 5
     assert confirms == [0 if name == "a" else 5 * 16], "only the P-VOL's array tracks in-flight writes"
 
 
-async def test_read_does_not_overlap_write_in_flight_at_p_vol(pair: Stretched) -> None:
+async def test_read_does_not_overlap_write_in_flight_at_p_vol(pair: ActiveActive) -> None:
     held = await pair.a.replica.range_lock.acquire(BLOCK, BLOCK)
     assert submit_read(pair.a, 1) is None and submit_read(pair.a, 2) is not None
     reading = asyncio.create_task(text(submit_read(pair.b, 1)))
@@ -92,7 +92,7 @@ async def test_read_does_not_overlap_write_in_flight_at_p_vol(pair: Stretched) -
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-async def test_unconfirmed_read_is_repeated_after_takeover(pair: Stretched, name: str) -> None:
+async def test_unconfirmed_read_is_repeated_after_takeover(pair: ActiveActive, name: str) -> None:
     site = getattr(pair, name)
     pair.witness.set_reachable_from(site)
     pair.wire.cut_at(lambda frame: frame.type is FrameType.CONFIRM, delivered=False)
@@ -101,7 +101,7 @@ async def test_unconfirmed_read_is_repeated_after_takeover(pair: Stretched, name
     assert site.replica.state is PairState.PSUE
 
 
-async def test_read_under_lease_needs_no_confirm_frame(leased: Stretched) -> None:
+async def test_read_under_lease_needs_no_confirm_frame(leased: ActiveActive) -> None:
     confirms = record_confirms(leased)
     for site in (leased.a, leased.b):
         assert site.replica.peer.heartbeat is not None and site.volume.read_now(BLOCK, BLOCK) is None, (
@@ -116,7 +116,7 @@ async def test_read_under_lease_needs_no_confirm_frame(leased: Stretched) -> Non
     leased.a.replica.range_lock.release(held)
 
 
-async def test_takeover_waits_until_granted_lease_expires(leased: Stretched) -> None:
+async def test_takeover_waits_until_granted_lease_expires(leased: ActiveActive) -> None:
     leased.witness.set_reachable_from(leased.a)
     leased.wire.cut()
     await asyncio.sleep(LEASE_GRANT_SECONDS / 2)  # the tiebreak's own delays are 100 times shorter
@@ -124,7 +124,7 @@ async def test_takeover_waits_until_granted_lease_expires(leased: Stretched) -> 
     await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="the takeover by A")
 
 
-async def test_range_above_4_gib_is_confirmed(pair: Stretched) -> None:
+async def test_range_above_4_gib_is_confirmed(pair: ActiveActive) -> None:
     """GET LBA STATUS covers the rest of the volume, and QEMU sends it when it opens one."""
 
     async def block_status(offset_bytes: int, length_bytes: int) -> str:
@@ -134,7 +134,7 @@ async def test_range_above_4_gib_is_confirmed(pair: Stretched) -> None:
     assert await asyncio.wait_for(reads.read(block_status, 0, 100 << 30), 10) == "holes"
 
 
-async def test_block_beyond_the_end_is_not_rejected_during_a_tiebreak(pair: Stretched) -> None:
+async def test_block_beyond_the_end_is_not_rejected_during_a_tiebreak(pair: ActiveActive) -> None:
     """The peer may have taken over and grown the volume, and hosts try no other path after ILLEGAL REQUEST."""
     beyond = "2800ffffff0000000100"
     assert (await execute(pair.b, beyond)).sense[12:14] == b"\x21\x00"

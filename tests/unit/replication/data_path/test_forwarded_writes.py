@@ -1,4 +1,4 @@
-"""Writes at the S-VOL of a stretched pair: applied at the P-VOL first, with one transfer of the data."""
+"""Writes at the S-VOL of an active/active pair: applied at the P-VOL first, with one transfer of the data."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,12 +18,12 @@ from target.scsi.unit.task import ScsiTask
 from tests.support.plain_write import execute_batched, submit_write
 from tests.support.two_sites.array import BLOCK, block, has_locked_range
 from tests.support.two_sites.hosts import execute, read
-from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.pairs import ActiveActive
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
-    pair = Stretched()
+async def pair() -> AsyncIterator[ActiveActive]:
+    pair = ActiveActive()
     pair.enable_fast_path()
     async with pair:
         await pair.mirror()
@@ -32,7 +32,7 @@ async def pair() -> AsyncIterator[Stretched]:
 
 
 @pytest.fixture
-def frames(pair: Stretched) -> list[Frame]:
+def frames(pair: ActiveActive) -> list[Frame]:
     """A list that collects every frame sent by either array from now on."""
     seen: list[Frame] = []
 
@@ -44,7 +44,7 @@ def frames(pair: Stretched) -> list[Frame]:
     return seen
 
 
-def write(pair: Stretched, lba: int, text: str, *more_lbas: int) -> "Completion[int]":
+def write(pair: ActiveActive, lba: int, text: str, *more_lbas: int) -> "Completion[int]":
     """Submit a batch of one-block writes at the S-VOL. The completion yields ``lba``."""
     completion: Completion[int] = Completion()
     writes = [(each * BLOCK, block(text)) for each in (lba, *more_lbas)]
@@ -64,12 +64,12 @@ async def _wait(completion: "Completion[int]") -> int:
     return await completion
 
 
-def texts(pair: Stretched, lba: int) -> set[str]:
+def texts(pair: ActiveActive, lba: int) -> set[str]:
     contents = [site.disk.volume.contents(lba * BLOCK, BLOCK) for site in (pair.a, pair.b)]
     return {bytes(data).rstrip(b"\0").decode() for data in contents}
 
 
-async def test_forwarded_data_crosses_link_once(pair: Stretched, frames: list[Frame]) -> None:
+async def test_forwarded_data_crosses_link_once(pair: ActiveActive, frames: list[Frame]) -> None:
     assert await outcomes(write(pair, 1, "new", 3, 5, 7)) == [1]
     assert all(texts(pair, lba) == {"new"} for lba in range(1, 9, 2))
     sizes = [(frame.type, len(frame.payload)) for frame in frames if frame.payload]
@@ -82,7 +82,7 @@ async def test_forwarded_data_crosses_link_once(pair: Stretched, frames: list[Fr
     )
 
 
-async def test_both_replicas_have_data_when_write_completes(pair: Stretched) -> None:
+async def test_both_replicas_have_data_when_write_completes(pair: ActiveActive) -> None:
     seen: list[set[str]] = []
     completion = write(pair, 1, "new")
     completion.callback = lambda result: seen.append(texts(pair, 1))
@@ -90,13 +90,13 @@ async def test_both_replicas_have_data_when_write_completes(pair: Stretched) -> 
     assert seen == [{"new"}]
 
 
-async def test_writes_to_one_block_are_applied_in_order(pair: Stretched) -> None:
+async def test_writes_to_one_block_are_applied_in_order(pair: ActiveActive) -> None:
     written = [write(pair, 1, f"{number}") for number in range(5)]
     assert await outcomes(*written) == [1] * 5
     assert texts(pair, 1) == {"4"}
 
 
-async def test_forwarded_write_waits_for_overlapping_write_at_p_vol(pair: Stretched) -> None:
+async def test_forwarded_write_waits_for_overlapping_write_at_p_vol(pair: ActiveActive) -> None:
     held = await pair.a.replica.range_lock.acquire(BLOCK, BLOCK)
     written = [write(pair, lba, "b") for lba in (1, 5)]
     await pair.quiet()
@@ -106,7 +106,7 @@ async def test_forwarded_write_waits_for_overlapping_write_at_p_vol(pair: Stretc
     assert texts(pair, 1) == {"b"}
 
 
-async def test_batch_completes_only_when_both_replicas_have_all_its_writes(pair: Stretched) -> None:
+async def test_batch_completes_only_when_both_replicas_have_all_its_writes(pair: ActiveActive) -> None:
     held = await pair.a.replica.range_lock.acquire(BLOCK, BLOCK)
     written = write(pair, 1, "b", 5)
     await pair.quiet()
@@ -116,7 +116,7 @@ async def test_batch_completes_only_when_both_replicas_have_all_its_writes(pair:
     assert texts(pair, 1) == {"b"}
 
 
-async def test_at_most_128_batches_are_in_flight_while_p_vol_is_stalled(pair: Stretched) -> None:
+async def test_at_most_128_batches_are_in_flight_while_p_vol_is_stalled(pair: ActiveActive) -> None:
     held = await pair.a.replica.range_lock.acquire(0, 200 * BLOCK)
     written = [write(pair, lba, f"{lba}") for lba in range(1, 129)]
     assert submit_write(pair.b.volume, 0, block("too many")) is None
@@ -125,7 +125,7 @@ async def test_at_most_128_batches_are_in_flight_while_p_vol_is_stalled(pair: St
     assert await outcomes(write(pair, 1, "later")) == [1]
 
 
-async def test_frames_beyond_receiver_limit_are_rejected_until_backlog_drains(pair: Stretched) -> None:
+async def test_frames_beyond_receiver_limit_are_rejected_until_backlog_drains(pair: ActiveActive) -> None:
     pair.a.control.forwarding._incoming_limit = InflightLimit(2, 1 << 20)
     held = await pair.a.replica.range_lock.acquire(0, 4 * BLOCK)
     *accepted, rejected = [write(pair, lba, "many") for lba in (1, 2, 3)]
@@ -138,7 +138,7 @@ async def test_frames_beyond_receiver_limit_are_rejected_until_backlog_drains(pa
 
 @pytest.mark.parametrize("waits", [False, True])
 async def test_unexpected_exception_fails_write_and_is_logged(
-    pair: Stretched, waits: bool, caplog: pytest.LogCaptureFixture
+    pair: ActiveActive, waits: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     pair.a.disk.volume.is_busy = waits
     pair.a.disk.volume.fail("write", ZeroDivisionError())
@@ -150,7 +150,7 @@ async def test_unexpected_exception_fails_write_and_is_logged(
 @pytest.mark.parametrize("kind", [FrameType.FORWARD_WRITES, FrameType.FORWARDED, FrameType.ANSWER])
 @pytest.mark.parametrize("delivered", [False, True])
 async def test_link_loss_at_any_frame_loses_no_acknowledged_write(
-    pair: Stretched, kind: FrameType, delivered: bool
+    pair: ActiveActive, kind: FrameType, delivered: bool
 ) -> None:
     """The write either completes and survives the failover, or fails with a retryable error."""
     pair.wire.cut_at(lambda frame: frame.type is kind, delivered=delivered)
@@ -164,7 +164,7 @@ async def test_link_loss_at_any_frame_loses_no_acknowledged_write(
     assert outcome != 1 or texts(pair, 1) == {"new"}
 
 
-async def test_forwarded_write_waits_for_an_overlapping_lu_range_lock_only(pair: Stretched) -> None:
+async def test_forwarded_write_waits_for_an_overlapping_lu_range_lock_only(pair: ActiveActive) -> None:
     held = await pair.a.lu.range_lock.acquire_exclusive(1, 2)
     waiting = write(pair, 1, "new")
     assert await outcomes(write(pair, 2, "new")) == [2]
@@ -173,7 +173,7 @@ async def test_forwarded_write_waits_for_an_overlapping_lu_range_lock_only(pair:
     assert await outcomes(waiting) == [1]
 
 
-async def test_write_that_outlives_its_connection_is_replicated_with_its_data(pair: Stretched) -> None:
+async def test_write_that_outlives_its_connection_is_replicated_with_its_data(pair: ActiveActive) -> None:
     """The S-VOL's array has dropped the batch. After a restart, it could have another one with that number."""
     held = await pair.a.replica.range_lock.acquire(BLOCK, BLOCK)
     written = write(pair, 1, "late")
@@ -189,7 +189,7 @@ async def test_write_that_outlives_its_connection_is_replicated_with_its_data(pa
     assert FrameType.FORWARDED not in [frame.type for frame in pair.wire.delivered]
 
 
-async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Stretched) -> None:
+async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: ActiveActive) -> None:
     disk = pair.a.disk.volume
     disk.is_busy = True
     disk.hold("write")
@@ -204,7 +204,7 @@ async def test_compare_and_write_waits_for_stalled_forwarded_writes(pair: Stretc
     assert texts(pair, 5) == {"c"}
 
 
-async def test_stale_forwarded_write_is_not_started(pair: Stretched) -> None:
+async def test_stale_forwarded_write_is_not_started(pair: ActiveActive) -> None:
     """The host may already have retried the write at the other array."""
     assert pair.b.replica.peer.heartbeat is not None
     pair.b.replica.peer.heartbeat.last_received = 0
@@ -212,7 +212,7 @@ async def test_stale_forwarded_write_is_not_started(pair: Stretched) -> None:
     assert texts(pair, 1) == {""}
 
 
-async def test_stale_write_stays_stale_on_general_path(pair: Stretched) -> None:
+async def test_stale_write_stays_stale_on_general_path(pair: ActiveActive) -> None:
     """Forwarding the write again as a single command must not reset its age."""
     assert pair.b.replica.peer.heartbeat is not None
     pair.b.replica.peer.heartbeat.last_received = 0
@@ -228,7 +228,7 @@ async def test_stale_write_stays_stale_on_general_path(pair: Stretched) -> None:
     assert texts(pair, 0) == {"marked"}
 
 
-async def test_write_that_goes_stale_behind_ordered_task_gets_busy(pair: Stretched) -> None:
+async def test_write_that_goes_stale_behind_ordered_task_gets_busy(pair: ActiveActive) -> None:
     held = await pair.a.replica.range_lock.acquire(0, BLOCK)
     tasks = [
         ScsiTask(pair.b.nexus(), 0, tag, bytes.fromhex(f"2a000000000{lba}00000100"), block("b"), attribute=attribute)
@@ -243,20 +243,20 @@ async def test_write_that_goes_stale_behind_ordered_task_gets_busy(pair: Stretch
     assert texts(pair, 1) == {""}
 
 
-def deliver_heartbeat(pair: Stretched) -> None:
+def deliver_heartbeat(pair: ActiveActive) -> None:
     """Deliver one heartbeat from A to B."""
     assert pair.a.replica.peer.heartbeat is not None and pair.b.replica.peer.heartbeat is not None
     pair.b.replica.peer.heartbeat.last_received = pair.a.replica.peer.heartbeat.next_sequence()
 
 
-def expire_heartbeats(pair: Stretched) -> None:
+def expire_heartbeats(pair: ActiveActive) -> None:
     """Deliver more heartbeats than an array keeps in its history."""
     for _ in range(20):
         deliver_heartbeat(pair)
 
 
 @pytest.mark.parametrize("fault", [MediumFailure("broken"), SpaceExhausted("full")])
-async def test_disk_error_at_p_vol_fails_forwarded_write(pair: Stretched, fault: Exception) -> None:
+async def test_disk_error_at_p_vol_fails_forwarded_write(pair: ActiveActive, fault: Exception) -> None:
     pair.a.disk.volume.fail("write", fault)
     (outcome,) = await outcomes(write(pair, 1, "new"))
     assert type(outcome) in (type(fault), InTransition)
@@ -264,7 +264,7 @@ async def test_disk_error_at_p_vol_fails_forwarded_write(pair: Stretched, fault:
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: Stretched, name: str) -> None:
+async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: ActiveActive, name: str) -> None:
     """MEDIUM ERROR would make the hosts remount their file systems read-only."""
     pair.a.disk.volume.fail("write")
     site, answers = (pair.a, pair.b)[name == "b"], set[str]()
@@ -288,7 +288,7 @@ def test_malformed_forwarded_writes_payload_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", *(BatchPart(*each).encode() for each in ((9, 0, 1), (2, 1, 1), (2, 0, 0)))])
-async def test_forwarded_frame_that_refers_to_no_kept_write_is_rejected(pair: Stretched, payload: bytes) -> None:
+async def test_forwarded_frame_that_refers_to_no_kept_write_is_rejected(pair: ActiveActive, payload: bytes) -> None:
     with pair.wire.delay_frames_from(pair.b.name):
         written = write(pair, 1, "second batch")
         frame = pair.a.replica.make_frame(FrameType.FORWARDED, payload=payload)
@@ -296,7 +296,7 @@ async def test_forwarded_frame_that_refers_to_no_kept_write_is_rejected(pair: St
     assert await outcomes(written) == [1]
 
 
-async def test_write_beyond_the_pair_is_a_protocol_error_although_the_volume_is_larger(pair: Stretched) -> None:
+async def test_write_beyond_the_pair_is_a_protocol_error_although_the_volume_is_larger(pair: ActiveActive) -> None:
     replica = pair.a.replica
     await pair.a.disk.volume.grow(2 * replica.size_bytes)
     assert replica.peer.heartbeat is not None

@@ -1,4 +1,4 @@
-"""A command at the S-VOL of a stretched pair takes one round trip, and the data of a write crosses the link once."""
+"""A command at the S-VOL of an active/active pair takes one round trip, and written data crosses the link once."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -17,7 +17,7 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.two_sites.array import BLOCK, block
 from tests.support.two_sites.hosts import execute, write
 from tests.support.two_sites.link import is_type
-from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.pairs import ActiveActive
 
 LONG_BLOCKS = 5 * MIN_WINDOW_BYTES // BLOCK + 1
 WRITES = {
@@ -38,9 +38,9 @@ OLD = block("old") * 2
 
 
 @pytest.fixture(params=[True, False], ids=["page cache", "worker threads"])
-async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Stretched]:
+async def pair(request: pytest.FixtureRequest) -> AsyncIterator[ActiveActive]:
     """Two connected arrays whose volumes are not paired yet."""
-    pair = Stretched()
+    pair = ActiveActive()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, has_atomic_writes=True)
         if request.param:
@@ -52,7 +52,7 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Stretched]:
         yield pair
 
 
-async def execute_in_one_round_trip(pair: Stretched, cdb: str, data: bytes = b"") -> list[Frame]:
+async def execute_in_one_round_trip(pair: ActiveActive, cdb: str, data: bytes = b"") -> list[Frame]:
     """Execute a command at B, which may send no frame once it has received one. Return the frames of both arrays."""
     await pair.quiet()
     pair.wire.delivered.clear()
@@ -68,18 +68,18 @@ async def execute_in_one_round_trip(pair: Stretched, cdb: str, data: bytes = b""
     return pair.wire.delivered
 
 
-async def failover_ready(pair: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
+async def failover_ready(pair: ActiveActive, monkeypatch: pytest.MonkeyPatch) -> None:
     await pair.mirror()
 
 
-async def copying(pair: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
+async def copying(pair: ActiveActive, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CopyTask, "run", lambda *_: asyncio.Event().wait())
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.COPY)
     assert not pair.b.replica.is_failover_ready
 
 
-async def lu_range_locked(pair: Stretched, monkeypatch: pytest.MonkeyPatch) -> None:
+async def lu_range_locked(pair: ActiveActive, monkeypatch: pytest.MonkeyPatch) -> None:
     await pair.mirror()
     await pair.a.lu.range_lock.acquire_exclusive(0, 1)
 
@@ -87,9 +87,9 @@ async def lu_range_locked(pair: Stretched, monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("kind", WRITES)
 @pytest.mark.parametrize("prepare", [failover_ready, copying, lu_range_locked])
 async def test_write_takes_one_round_trip_and_crosses_the_link_once(
-    pair: Stretched,
+    pair: ActiveActive,
     monkeypatch: pytest.MonkeyPatch,
-    prepare: Callable[[Stretched, pytest.MonkeyPatch], Awaitable[None]],
+    prepare: Callable[[ActiveActive, pytest.MonkeyPatch], Awaitable[None]],
     kind: str,
 ) -> None:
     await prepare(pair, monkeypatch)
@@ -105,9 +105,9 @@ async def test_write_takes_one_round_trip_and_crosses_the_link_once(
 
 @pytest.mark.parametrize("prepare", [failover_ready, copying])
 async def test_flush_takes_one_round_trip(
-    pair: Stretched,
+    pair: ActiveActive,
     monkeypatch: pytest.MonkeyPatch,
-    prepare: Callable[[Stretched, pytest.MonkeyPatch], Awaitable[None]],
+    prepare: Callable[[ActiveActive, pytest.MonkeyPatch], Awaitable[None]],
 ) -> None:
     await prepare(pair, monkeypatch)
     assert FrameType.FLUSH in [frame.type for frame in await execute_in_one_round_trip(pair, "35" + "00" * 9)]
@@ -118,7 +118,7 @@ async def test_flush_takes_one_round_trip(
     [("89000000000000000000000000010000", block("a") + block("c")), ("8b000000000000000000000000010000", block("b"))],
     ids=["COMPARE AND WRITE", "ORWRITE"],
 )
-async def test_read_modify_write_takes_one_round_trip(pair: Stretched, cdb: str, data: bytes) -> None:
+async def test_read_modify_write_takes_one_round_trip(pair: ActiveActive, cdb: str, data: bytes) -> None:
     await pair.mirror()
     await pair.lose_witness()  # otherwise the P-VOL's read needs a confirmation, which is another round trip
     assert await write(pair.a, 0, "a")
@@ -126,7 +126,7 @@ async def test_read_modify_write_takes_one_round_trip(pair: Stretched, cdb: str,
     assert pair.a.stored(0) == pair.b.stored(0) == "c"
 
 
-async def start(pair: Stretched, kind: str) -> "asyncio.Future[TaskOutcome]":
+async def start(pair: ActiveActive, kind: str) -> "asyncio.Future[TaskOutcome]":
     cdb, data, _ = COMMANDS[kind]
     running = asyncio.ensure_future(execute(pair.b, cdb, data))
     await pair.quiet()
@@ -134,7 +134,7 @@ async def start(pair: Stretched, kind: str) -> "asyncio.Future[TaskOutcome]":
 
 
 @pytest.mark.parametrize("kind", COMMANDS)
-async def test_command_that_writes_one_range_takes_one_round_trip(pair: Stretched, kind: str) -> None:
+async def test_command_that_writes_one_range_takes_one_round_trip(pair: ActiveActive, kind: str) -> None:
     await pair.mirror()
     await pair.a.lu.volume.write(3 * BLOCK, OLD)
     cdb, data, expected = COMMANDS[kind]
@@ -144,7 +144,7 @@ async def test_command_that_writes_one_range_takes_one_round_trip(pair: Stretche
 
 @pytest.mark.parametrize("site", "ab")
 @pytest.mark.parametrize("kind", COMMANDS)
-async def test_command_waits_for_both_disks(pair: Stretched, kind: str, site: str) -> None:
+async def test_command_waits_for_both_disks(pair: ActiveActive, kind: str, site: str) -> None:
     await pair.mirror()
     disk = pair.site(site).disk.volume
     disk.hold("write")
@@ -155,7 +155,7 @@ async def test_command_waits_for_both_disks(pair: Stretched, kind: str, site: st
     assert (await running).status is ScsiStatus.GOOD
 
 
-async def test_unmap_of_two_ranges_waits_for_the_second(pair: Stretched) -> None:
+async def test_unmap_of_two_ranges_waits_for_the_second(pair: ActiveActive) -> None:
     await pair.mirror()
     disk, data = pair.a.disk.volume, unmap_parameter_list([(3, 2), (9, 2)])
     disk.on_call = lambda call: disk.hold("unmap") if call.offset_bytes == 9 * BLOCK else None
@@ -166,7 +166,7 @@ async def test_unmap_of_two_ranges_waits_for_the_second(pair: Stretched) -> None
     assert (await running).status is ScsiStatus.GOOD
 
 
-async def test_unmap_without_a_write_cache_waits_for_its_flush(pair: Stretched) -> None:
+async def test_unmap_without_a_write_cache_waits_for_its_flush(pair: ActiveActive) -> None:
     await pair.mirror()
     pair.a.lu.is_write_through = True
     pair.a.disk.volume.hold("flush")
@@ -176,7 +176,7 @@ async def test_unmap_without_a_write_cache_waits_for_its_flush(pair: Stretched) 
     assert (await running).status is ScsiStatus.GOOD
 
 
-async def test_write_at_the_p_vol_does_not_complete_a_forwarded_unmap_of_its_blocks(pair: Stretched) -> None:
+async def test_write_at_the_p_vol_does_not_complete_a_forwarded_unmap_of_its_blocks(pair: ActiveActive) -> None:
     await pair.mirror()
     pair.a.disk.volume.hold("unmap")
     held = await pair.a.replica.range_lock.acquire(3 * BLOCK, BLOCK)
@@ -192,7 +192,7 @@ async def test_write_at_the_p_vol_does_not_complete_a_forwarded_unmap_of_its_blo
 
 
 @pytest.mark.parametrize("kind", ["UNMAP", "WRITE ATOMIC"])
-async def test_host_may_retry_a_repeatable_command_after_a_link_loss(pair: Stretched, kind: str) -> None:
+async def test_host_may_retry_a_repeatable_command_after_a_link_loss(pair: ActiveActive, kind: str) -> None:
     await pair.mirror()
     pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
     running = await start(pair, kind)

@@ -14,7 +14,7 @@ from target.scsi.unit.task import OUTCOME_UNKNOWN
 from tests.support.two_sites.array import Site, block
 from tests.support.two_sites.hosts import write
 from tests.support.two_sites.link import Condition, is_type
-from tests.support.two_sites.pairs import Pair, Stretched, stretched_pair
+from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import GOOD, PREEMPT_AND_ABORT, WRITE, Answer, Host, host
 
 COMPARE_AND_WRITE = bytes.fromhex("89 00 0000000000000000 000000 01 0000")
@@ -46,7 +46,7 @@ def is_frame_number(number: int) -> Condition:
     return lambda frame: next(numbers) == number
 
 
-async def end_partition(pair: Stretched, ending: str) -> Site:
+async def end_partition(pair: ActiveActive, ending: str) -> Site:
     """Reconnect the arrays, or let array ``ending`` win the tiebreak. Return the array whose state counts."""
     if ending == "flap":
         await pair.connect()
@@ -70,7 +70,7 @@ async def test_status_matches_the_effect_if_the_link_fails_at_any_frame(
 ) -> None:
     answers = []
     for lost_frame in count():
-        async with stretched_pair() as pair:
+        async with active_active_pair() as pair:
             client, victim = host(getattr(pair, site), "client", 1), host(pair.b, "victim", 2)
             assert await write(pair.a, 0, "a") and (await client.register(), await victim.register()) == (GOOD, GOOD)
             await pair.quiet()
@@ -106,7 +106,7 @@ async def test_compare_and_write_that_the_fence_level_leaves_unmirrored_has_no_s
 
 
 async def test_compare_and_write_with_the_data_of_another_one_is_not_mistaken_for_it() -> None:
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         assert await write(pair.a, 0, "a")
         pair.wire.delivered.clear()
         clients = host(pair.b, "one", 1), host(pair.b, "two", 2)
@@ -122,7 +122,7 @@ async def test_compare_and_write_with_the_data_of_another_one_is_not_mistaken_fo
 
 
 async def test_forwarded_write_that_may_have_been_executed_does_not_get_busy() -> None:
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         pair.wire.cut_at(is_type(FrameType.FORWARDED), delivered=False)
         assert await host(pair.b, "client", 1).answer(WRITE, block("a")) == (2, 0x040A)
         assert pair.a.stored(0) == "a"

@@ -1,4 +1,4 @@
-"""Batches of reads on a stretched pair whose data must first come from the disk."""
+"""Batches of reads on an active/active pair whose data must first come from the disk."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -13,7 +13,7 @@ from storage_model.volume import Buffer, InTransition, MediumFailure, NotStarted
 from tests.support.fake_disk import FakeDisk
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import write
-from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.pairs import ActiveActive
 
 
 class ColdDisk(FakeDisk):
@@ -39,8 +39,8 @@ class ColdDisk(FakeDisk):
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
-    pair = Stretched()
+async def pair() -> AsyncIterator[ActiveActive]:
+    pair = ActiveActive()
     for site in (pair.a, pair.b):
         site.disk.volume = ColdDisk(site.disk.volume.size_bytes)
     async with pair:
@@ -63,12 +63,12 @@ def complete_disk_read(site: Site, result: Sequence[bytes] | Exception | None = 
     done(result or [volume.contents(offset, length) for offset, length in extents])
 
 
-def count_confirms(pair: Stretched) -> int:
+def count_confirms(pair: ActiveActive) -> int:
     return sum(frame.type is FrameType.CONFIRM for frame in pair.wire.delivered)
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-async def test_batch_is_confirmed_once_after_the_disk_has_read_it(pair: Stretched, name: str) -> None:
+async def test_batch_is_confirmed_once_after_the_disk_has_read_it(pair: ActiveActive, name: str) -> None:
     site, before = getattr(pair, name), count_confirms(pair)
     reading = submit(site, 3, 0, 1, 1)
     await pair.quiet()
@@ -78,7 +78,7 @@ async def test_batch_is_confirmed_once_after_the_disk_has_read_it(pair: Stretche
     assert count_confirms(pair) == before + 1
 
 
-async def test_write_to_p_vol_waits_for_an_overlapping_disk_read(pair: Stretched) -> None:
+async def test_write_to_p_vol_waits_for_an_overlapping_disk_read(pair: ActiveActive) -> None:
     reading = submit(pair.a, 0, 1)
     writing = asyncio.create_task(write(pair.a, 1, "new"))
     assert await write(pair.a, 0, "new")
@@ -88,7 +88,7 @@ async def test_write_to_p_vol_waits_for_an_overlapping_disk_read(pair: Stretched
     assert await reading == [block("zero"), block("one")] and await writing
 
 
-async def test_data_from_before_a_takeover_is_read_again(pair: Stretched) -> None:
+async def test_data_from_before_a_takeover_is_read_again(pair: ActiveActive) -> None:
     reading = submit(pair.b, 0, 1)
     pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
@@ -97,20 +97,20 @@ async def test_data_from_before_a_takeover_is_read_again(pair: Stretched) -> Non
     assert await reading == [block("zero"), block("new")]
 
 
-async def test_batch_with_a_medium_error_is_read_again(pair: Stretched) -> None:
+async def test_batch_with_a_medium_error_is_read_again(pair: ActiveActive) -> None:
     reading = submit(pair.a, 0, 1)
     complete_disk_read(pair.a, MediumFailure("bad sector"))
     assert await reading == [block("zero"), block("one")]
 
 
-async def test_batch_that_the_disk_gives_up_is_returned_for_individual_retries(pair: Stretched) -> None:
+async def test_batch_that_the_disk_gives_up_is_returned_for_individual_retries(pair: ActiveActive) -> None:
     reading = submit(pair.a, 1, 3)
     complete_disk_read(pair.a, NotStarted())
     assert isinstance(await reading, NotStarted)
     assert pair.a.replica.range_lock.is_free([(0, 4 * BLOCK)])
 
 
-async def test_disk_watchdog_ends_a_stalled_read(pair: Stretched) -> None:
+async def test_disk_watchdog_ends_a_stalled_read(pair: ActiveActive) -> None:
     reading, watchdog = submit(pair.a, 1), pair.a.replica.watched_disk
     for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
         watchdog.tick()

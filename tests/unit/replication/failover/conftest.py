@@ -4,11 +4,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.support.two_sites.pairs import Stretched, stretched_pair
+from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
-    """A stretched pair in PAIR, with the witness as its arbiter."""
-    async with stretched_pair() as pair:
+async def pair() -> AsyncIterator[ActiveActive]:
+    """An active/active pair in PAIR, with the witness as its arbiter."""
+    async with active_active_pair() as pair:
         yield pair

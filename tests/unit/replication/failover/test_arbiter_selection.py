@@ -1,4 +1,4 @@
-"""Selection of the arbiter that decides which array of a stretched pair takes over."""
+"""Selection of the arbiter that decides which array of an active/active pair takes over."""
 
 from dataclasses import dataclass, field
 from types import SimpleNamespace

@@ -10,16 +10,16 @@ from storage_model.volume import InTransition
 from tests.support.pages import page
 from tests.support.two_sites.array import Site, block, sleep
 from tests.support.two_sites.hosts import execute, read
-from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.pairs import ActiveActive
 
 _RETRY_SECONDS = 1.0
 ROWS = page("target/docs/active-active.md").table("events, in order", "array that serves hosts")
 
 
 class _Scenario:
-    """A stretched pair, and the up/down state of its arrays, link and witness."""
+    """An active/active pair, and the up/down state of its arrays, link and witness."""
 
-    def __init__(self, pair: Stretched) -> None:
+    def __init__(self, pair: ActiveActive) -> None:
         self._pair = pair
         self._sites = {"A": pair.a, "B": pair.b}
         self.up = {"A": True, "B": True, "the link": True, "the witness": True}
@@ -65,7 +65,7 @@ async def _serves(site: Site) -> bool:
 
 
 @pytest.mark.parametrize(("events", "serves"), ROWS, ids=[row[0] for row in ROWS])
-async def test_documented_array_serves_hosts_after_faults(pair: Stretched, events: str, serves: str) -> None:
+async def test_documented_array_serves_hosts_after_faults(pair: ActiveActive, events: str, serves: str) -> None:
     scenario = _Scenario(pair)
     for event in events.split(", "):
         await scenario.apply(event)

@@ -15,14 +15,14 @@ from tests.support.health import health_text
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import read, write
 from tests.support.two_sites.link import is_type
-from tests.support.two_sites.pairs import Stretched, refusal
+from tests.support.two_sites.pairs import ActiveActive, refusal
 
 WWID = "a" * 32
 
 
 @pytest.fixture
-async def pair() -> AsyncIterator[Stretched]:
-    pair = Stretched()
+async def pair() -> AsyncIterator[ActiveActive]:
+    pair = ActiveActive()
     for site in (pair.a, pair.b):
         site.identity = replace(site.identity, volume_id=site.name * 32)
     async with pair:
@@ -35,7 +35,7 @@ def health(site: Site) -> str:
     return health_text(site.control.status())
 
 
-async def lose_tiebreak(pair: Stretched) -> None:
+async def lose_tiebreak(pair: ActiveActive) -> None:
     """Let B take over, and restart A without the link, so that it finds the result at the witness."""
     await pair.a.crash()
     await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover at B")
@@ -44,7 +44,7 @@ async def lose_tiebreak(pair: Stretched) -> None:
 
 
 async def test_s_vol_without_witness_and_peer_only_may_be_stale(
-    pair: Stretched, caplog: pytest.LogCaptureFixture
+    pair: ActiveActive, caplog: pytest.LogCaptureFixture
 ) -> None:
     await pair.lose_witness()
     await pair.a.crash()
@@ -59,14 +59,14 @@ async def test_s_vol_without_witness_and_peer_only_may_be_stale(
 
 
 @pytest.mark.parametrize("incomplete", [False, True])
-async def test_loser_keeps_the_wwid_unless_the_operator_declares_it_stale(pair: Stretched, incomplete: bool) -> None:
+async def test_loser_keeps_the_wwid_unless_the_operator_declares_it_stale(pair: ActiveActive, incomplete: bool) -> None:
     pair.has_split_brain = True
     await lose_tiebreak(pair)
     await pair.a.do(PairVerb.TAKEOVER, force=incomplete)
     assert (pair.a.replica.wwid != WWID) is incomplete and await write(pair.a, 1, "a")
 
 
-async def test_loser_learns_from_the_witness_that_it_is_stale(pair: Stretched) -> None:
+async def test_loser_learns_from_the_witness_that_it_is_stale(pair: ActiveActive) -> None:
     await lose_tiebreak(pair)
     assert await write(pair.b, 1, "b")
     await wait_until(lambda: StatusFlag.STALE in pair.a.control.status().flags, what="A known to be stale")
@@ -75,7 +75,7 @@ async def test_loser_learns_from_the_witness_that_it_is_stale(pair: Stretched) -
 
 
 @pytest.mark.parametrize("written", ["never", "connected", "disconnected"])
-async def test_split_s_vol_is_stale_once_the_p_vol_is_written(pair: Stretched, written: str) -> None:
+async def test_split_s_vol_is_stale_once_the_p_vol_is_written(pair: ActiveActive, written: str) -> None:
     await pair.a.do(PairVerb.SPLIT)
     pair.witness.set_reachable_from()
     if written == "disconnected":
@@ -90,7 +90,7 @@ async def test_split_s_vol_is_stale_once_the_p_vol_is_written(pair: Stretched, w
 
 
 @pytest.mark.parametrize("state", [PairState.PSUS, PairState.PSUE])
-async def test_takeover_of_a_pair_without_an_arbiter_stops_the_peer(pair: Stretched, state: PairState) -> None:
+async def test_takeover_of_a_pair_without_an_arbiter_stops_the_peer(pair: ActiveActive, state: PairState) -> None:
     await pair.a.do(PairVerb.SPLIT)
     if state is PairState.PSUE:  # interrupt a copy
         assert await write(pair.a, 1, "a")
@@ -104,7 +104,7 @@ async def test_takeover_of_a_pair_without_an_arbiter_stops_the_peer(pair: Stretc
     assert await read(pair.a, 1) is None and not await write(pair.a, 1, "late")
 
 
-async def test_forced_delete_at_the_loser_leaves_the_wwid_to_the_winner(pair: Stretched) -> None:
+async def test_forced_delete_at_the_loser_leaves_the_wwid_to_the_winner(pair: ActiveActive) -> None:
     pair.has_split_brain = True
     await lose_tiebreak(pair)
     await pair.a.do(PairVerb.DELETE, force=True)
@@ -114,7 +114,7 @@ async def test_forced_delete_at_the_loser_leaves_the_wwid_to_the_winner(pair: St
     assert pair.a.replica.is_connected and pair.a.replica.wwid != pair.b.replica.wwid == WWID
 
 
-async def test_forced_deletes_during_a_tiebreak_give_up_the_wwid_and_reconcile(pair: Stretched) -> None:
+async def test_forced_deletes_during_a_tiebreak_give_up_the_wwid_and_reconcile(pair: ActiveActive) -> None:
     pair.has_split_brain = True
     pair.witness.set_reachable_from()
     await pair.disconnect()
@@ -127,7 +127,7 @@ async def test_forced_deletes_during_a_tiebreak_give_up_the_wwid_and_reconcile(p
     await pair.a.do(PairVerb.CREATE)
 
 
-async def test_takeover_reaches_the_witness_after_the_pair_is_deleted(pair: Stretched) -> None:
+async def test_takeover_reaches_the_witness_after_the_pair_is_deleted(pair: ActiveActive) -> None:
     pair.has_split_brain = True
     pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
@@ -139,7 +139,7 @@ async def test_takeover_reaches_the_witness_after_the_pair_is_deleted(pair: Stre
     assert pair.a.replica.wwid == WWID
 
 
-async def test_array_without_a_record_does_not_inherit_the_wwid(pair: Stretched) -> None:
+async def test_array_without_a_record_does_not_inherit_the_wwid(pair: ActiveActive) -> None:
     await pair.lose_witness()
     await pair.a.crash()
     await pair.b.do(PairVerb.DELETE, force=True)
@@ -152,14 +152,14 @@ async def test_array_without_a_record_does_not_inherit_the_wwid(pair: Stretched)
 
 
 @pytest.mark.parametrize("source", [Side.P_VOL, Side.S_VOL])
-async def test_standalone_array_refuses_a_resync_without_its_peer(pair: Stretched, source: Side) -> None:
+async def test_standalone_array_refuses_a_resync_without_its_peer(pair: ActiveActive, source: Side) -> None:
     await lose_tiebreak(pair)
     assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=source)) is Refusal.PEER_UNREACHABLE
     assert await write(pair.b, 1, "b")
 
 
 async def test_forced_delete_during_a_handover_leaves_the_wwid_to_the_peer(
-    pair: Stretched, monkeypatch: pytest.MonkeyPatch
+    pair: ActiveActive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The pair is already suspended, so A is not fenced, although B may have committed the handover."""
     pair.has_split_brain = True

@@ -1,4 +1,4 @@
-"""An array that stops, or whose disk fails, leaves a stretched pair to its peer in one commit."""
+"""An array that stops, or whose disk fails, leaves an active/active pair to its peer in one commit."""
 
 import asyncio
 from functools import partial
@@ -13,7 +13,7 @@ from storage_model.volume import MediumFailure
 from target.harness.waiting import wait_until
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
-from tests.support.two_sites.pairs import Stretched, refusal, stretched_pair
+from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal
 
 
 def _is_proposal(frame: Frame) -> bool:
@@ -28,7 +28,7 @@ async def _register(site: Site) -> bool:
 @pytest.mark.parametrize("arbiter", ["witness", "p-vol"])
 @pytest.mark.parametrize("stopping", ["a", "b"])
 async def test_peer_continues_after_planned_stop_without_the_witness(stopping: str, arbiter: str) -> None:
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         leaving, staying = (pair.a, pair.b) if stopping == "a" else (pair.b, pair.a)
         assert await write(leaving, 1, "old")
         pair.witness.set_reachable_from()
@@ -46,7 +46,7 @@ async def test_peer_continues_after_planned_stop_without_the_witness(stopping: s
 
 
 @pytest.mark.parametrize("delivered", [False, True])
-async def test_peer_continues_if_link_is_lost_during_handover(pair: Stretched, delivered: bool) -> None:
+async def test_peer_continues_if_link_is_lost_during_handover(pair: ActiveActive, delivered: bool) -> None:
     pair.wire.cut_at(_is_proposal, delivered=delivered)
     pair.a.disk.volume.fail("write")
     assert not await write(pair.a, 1, "failed")
@@ -58,7 +58,7 @@ async def test_peer_continues_if_link_is_lost_during_handover(pair: Stretched, d
     assert pair.a.stored(1) == "new"
 
 
-async def test_handover_that_was_lost_completes_after_reconnection_without_the_witness(pair: Stretched) -> None:
+async def test_handover_that_was_lost_completes_after_reconnection_without_the_witness(pair: ActiveActive) -> None:
     """Both arrays have self-fenced meanwhile, although neither has acknowledged a write alone."""
     await pair.lose_witness()
     pair.wire.cut_at(_is_proposal, delivered=False)
@@ -69,7 +69,7 @@ async def test_handover_that_was_lost_completes_after_reconnection_without_the_w
     assert pair.b.replica.role is PairRole.P_VOL and not pair.b.replica.is_fetching
 
 
-async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save(pair: Stretched) -> None:
+async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save(pair: ActiveActive) -> None:
     """If A suspended B first, and then could not commit the swap, neither array could serve hosts."""
     assert await write(pair.a, 1, "old")
     pair.a.disk.volume.fail("write")
@@ -81,7 +81,9 @@ async def test_s_vol_stays_failover_ready_while_failed_peer_cannot_save(pair: St
 
 
 @pytest.mark.parametrize("is_peer_alive", [True, False])
-async def test_array_with_failed_disk_wins_tiebreak_only_if_peer_is_dead(pair: Stretched, is_peer_alive: bool) -> None:
+async def test_array_with_failed_disk_wins_tiebreak_only_if_peer_is_dead(
+    pair: ActiveActive, is_peer_alive: bool
+) -> None:
     pair.a.disk.volume.fail("write")
     if is_peer_alive:
         pair.wire.cut()
@@ -92,7 +94,7 @@ async def test_array_with_failed_disk_wins_tiebreak_only_if_peer_is_dead(pair: S
     await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
 
 
-async def test_handover_is_refused_without_the_peer_or_after_unmirrored_writes(pair: Stretched) -> None:
+async def test_handover_is_refused_without_the_peer_or_after_unmirrored_writes(pair: ActiveActive) -> None:
     pair.wire.cut()
     await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
     assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.PEER_UNREACHABLE
@@ -100,7 +102,7 @@ async def test_handover_is_refused_without_the_peer_or_after_unmirrored_writes(p
     assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.SUSPENDED_BY_ERROR
 
 
-async def test_reservations_change_while_a_resync_is_in_doubt(pair: Stretched) -> None:
+async def test_reservations_change_while_a_resync_is_in_doubt(pair: ActiveActive) -> None:
     """The cluster must be able to fence, whenever its hosts can write."""
     pair.wire.cut()
     await write_with_retry(pair, pair.a, 1, "new")
@@ -113,7 +115,7 @@ async def test_reservations_change_while_a_resync_is_in_doubt(pair: Stretched) -
     assert pair.b.control.reservations.record == pair.a.control.reservations.record
 
 
-async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended(pair: Stretched) -> None:
+async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended(pair: ActiveActive) -> None:
     """The flush holds the write gate, so it would block every later commit at that array."""
     pair.b.disk.volume.hold("flush")
     flushing = asyncio.create_task(execute(pair.b, "35000000000000000000"))

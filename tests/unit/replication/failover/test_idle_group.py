@@ -8,7 +8,7 @@ from storage_model.pair.timeouts import RESYNC_MIN_BACKOFF_SECONDS
 from target.harness.waiting import wait_until
 from target.replication.failover.monitor import enable_failover
 from tests.support.two_sites import array
-from tests.support.two_sites.pairs import stretched_pair
+from tests.support.two_sites.pairs import active_active_pair
 
 
 async def test_protected_idle_group_has_no_timer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -24,7 +24,7 @@ async def test_protected_idle_group_has_no_timer(monkeypatch: pytest.MonkeyPatch
         return enable_failover(group, witness, heartbeat, sleep, *arguments, **options)
 
     monkeypatch.setattr(array, "enable_failover", enable)
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         await wait_until(lambda: not sleeping, what="the end of all polling")
         assert all(replica.record.is_clean for replica in pair.replicas)
         await array.sleep(2 * RESYNC_MIN_BACKOFF_SECONDS)

@@ -11,7 +11,7 @@ from storage_model.pair.states import PairState
 from target.harness.waiting import wait_until
 from target.replication.failover.tiebreak import PartitionClaims
 from tests.support.two_sites.array import sleep
-from tests.support.two_sites.pairs import Stretched
+from tests.support.two_sites.pairs import ActiveActive
 from tests.support.two_sites.witness import Witness
 
 
@@ -20,14 +20,14 @@ class Arrays:
     """Two ungrouped pairs. Each has an in-memory link of its own; ``link`` is the one that the claims see."""
 
     witness: Witness = field(default_factory=Witness)
-    pairs: list[Stretched] = field(default_factory=list)
+    pairs: list[ActiveActive] = field(default_factory=list)
     link: Any = field(default_factory=lambda: SimpleNamespace(is_up=True))
 
 
 @pytest.fixture
 async def arrays() -> AsyncIterator[Arrays]:
     arrays = Arrays()
-    arrays.pairs = first, second = [Stretched(arrays.witness) for _ in range(2)]
+    arrays.pairs = first, second = [ActiveActive(arrays.witness) for _ in range(2)]
     controls: dict[str, dict[str, Any]] = {site.serial: {} for site in (first.a, first.b)}
     for array, other in zip(first.arrays, second.arrays, strict=True):
         witness = arrays.witness.client_for(array)

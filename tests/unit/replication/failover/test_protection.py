@@ -1,4 +1,4 @@
-"""A stretched pair is reported as protected only if a failover would succeed now."""
+"""An active/active pair is reported as protected only if a failover would succeed now."""
 
 import asyncio
 
@@ -11,14 +11,14 @@ from target.replication.failover import arbiter_selection
 from target.replication.failover.arbiter_selection import ArbiterSelection
 from target.replication.failover.monitor import assess_protection
 from tests.support.two_sites.array import Site, sleep
-from tests.support.two_sites.pairs import Stretched, stretched_pair
+from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
 
 def assess(site: Site, *, here: bool = True, at_peer: bool = True) -> Protection:
     return assess_protection(site.control.group, has_witness=here, has_peer_witness=at_peer)
 
 
-async def test_each_missing_condition_ends_the_protection(pair: Stretched) -> None:
+async def test_each_missing_condition_ends_the_protection(pair: ActiveActive) -> None:
     await pair.quiet()
     assert assess(pair.a) is assess(pair.b) is Protection.PROTECTED
     assert assess(pair.a, here=False) is Protection.WITNESS_UNUSABLE
@@ -39,7 +39,7 @@ async def test_each_missing_condition_ends_the_protection(pair: Stretched) -> No
 
 async def test_pair_is_reported_only_together_with_its_arbiter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arbiter_selection, "ARBITER_POLL_SECONDS", 1e6)
-    async with stretched_pair(mirror=False) as pair:
+    async with active_active_pair(mirror=False) as pair:
         await asyncio.sleep(0)  # the only poll
         await pair.a.do(PairVerb.CREATE, no_copy=True)
         assert pair.a.replica.state is PairState.PAIR

@@ -20,7 +20,7 @@ from target.runtime.state_watchdog import StateWatchdog
 from tests.support.health import health_text, suggested_commands
 from tests.support.two_sites.array import Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
-from tests.support.two_sites.pairs import Stretched, stretched_pair
+from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 
 _TEST_UNIT_READY = "000000000000"
 _WRITE_1 = "2a000000000100000100"
@@ -42,8 +42,8 @@ class Link:
             self._pair.tasks.append(asyncio.create_task(self._pair.wire.connect()))
 
 
-class Watched(Stretched):
-    """A stretched pair whose arrays run ``SelfFencing``."""
+class Watched(ActiveActive):
+    """An active/active pair whose arrays run ``SelfFencing``."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -180,7 +180,7 @@ async def test_isolation_lasts_longer_each_time_the_fault_returns(pair: Watched)
 
 async def test_s_vol_does_not_confirm_a_suspension_that_it_cannot_save() -> None:
     """After a restart it would be failover-ready again, win the unused register, and serve old data."""
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         pair.b.state_dir.error = MediumFailure("EIO")
         assert not await pair.a.replica.send_suspended()
         assert not await pair.a.replica.send_suspended(), "the suspension is still in memory only"
@@ -190,7 +190,7 @@ async def test_s_vol_does_not_confirm_a_suspension_that_it_cannot_save() -> None
 
 async def test_first_unmirrored_write_fails_if_it_cannot_be_recorded() -> None:
     """After a restart, a forced takeover at the peer would otherwise discard the write without a split-brain report."""
-    async with stretched_pair() as pair:
+    async with active_active_pair() as pair:
         assert await write(pair.a, 1, "mirrored")
         pair.wire.cut()
         await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")

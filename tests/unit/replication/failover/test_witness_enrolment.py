@@ -4,12 +4,12 @@ import pytest
 
 from storage_model.pair.timeouts import WITNESS_MAX_BLOCKED_ENROLMENTS
 from target.replication.failover.enrolment import EnrolmentCheck
-from tests.support.two_sites.pairs import stretched_pair
+from tests.support.two_sites.pairs import active_active_pair
 
 
 @pytest.mark.parametrize("is_linked", [True, False])
 async def test_unconnected_pair_is_fenced_only_if_the_link_is_up(is_linked: bool) -> None:
-    async with stretched_pair() as healthy, stretched_pair() as stuck:
+    async with active_active_pair() as healthy, active_active_pair() as stuck:
         check = EnrolmentCheck({"healthy": healthy.a.control, "stuck": stuck.a.control}, lambda: is_linked)
         stuck.witness.set_reachable_from()
         stuck.wire.cut()

@@ -9,11 +9,11 @@ from dataclasses import replace
 import pytest
 
 from storage_model.pair.timeouts import (
+    ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS,
+    ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS,
     PEER_REQUEST_STALL_SECONDS,
     PEER_TIMEOUT_SECONDS,
     PING_INTERVAL_SECONDS,
-    STRETCHED_PEER_REQUEST_STALL_SECONDS,
-    STRETCHED_PEER_TIMEOUT_SECONDS,
 )
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import HEADER_LENGTH, Answer, Frame, FrameStream, FrameType
@@ -192,10 +192,10 @@ def test_malformed_answers_frame_fails_the_link() -> None:
     assert event == LinkFailed("ANSWERS with a payload of 5 bytes is malformed: expected a multiple of 4 bytes")
 
 
-def test_first_stretched_pair_shortens_the_timeout_of_an_open_link() -> None:
+def test_first_active_active_pair_shortens_the_timeout_of_an_open_link() -> None:
     a, _ = opened()
-    a.has_stretched_pairs = True
-    (event,) = a.handle_deadline(STRETCHED_PEER_TIMEOUT_SECONDS)
+    a.has_active_active_pairs = True
+    (event,) = a.handle_deadline(ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS)
     assert isinstance(event, LinkFailed)
 
 
@@ -355,17 +355,19 @@ async def test_answer_from_an_old_connection_is_not_sent_on_the_new_one() -> Non
 
 
 @pytest.mark.parametrize(
-    ("kind", "stretched", "seconds"),
+    ("kind", "active_active", "seconds"),
     [
         (FrameType.WRITE, False, PEER_REQUEST_STALL_SECONDS),
-        (FrameType.WRITE, True, STRETCHED_PEER_REQUEST_STALL_SECONDS),
+        (FrameType.WRITE, True, ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS),
         (FrameType.FLUSH, True, PEER_REQUEST_STALL_SECONDS),
     ],
 )
-async def test_stalled_request_is_answered_with_disk_stalled(kind: FrameType, stretched: bool, seconds: float) -> None:
+async def test_stalled_request_is_answered_with_disk_stalled(
+    kind: FrameType, active_active: bool, seconds: float
+) -> None:
     late: list[int] = []
     async with two_ends() as (a, b, _):
-        b.transport.is_dispensable, b.transport.on_disk_stall = lambda pair: stretched, late.append
+        b.transport.is_dispensable, b.transport.on_disk_stall = lambda pair: active_active, late.append
         b.let.clear()
         before = time.monotonic()
         answer = a.transport.request(Frame(kind, pair=7))

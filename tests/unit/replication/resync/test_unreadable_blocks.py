@@ -14,7 +14,7 @@ from target.harness.waiting import wait_until
 from target.replication.replica.unreadable import SKIP_BYTES
 from tests.support.health import health_text
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
-from tests.support.two_sites.pairs import Pair, Stretched, refusal
+from tests.support.two_sites.pairs import ActiveActive, Pair, refusal
 
 SIZE = REGIONS * REGION_BYTES
 BAD = REGION_BYTES + 5 * SKIP_BYTES
@@ -22,10 +22,10 @@ NEW = b"n" * SIZE
 COPIES = pytest.mark.parametrize("is_fetch", [False, True], ids=["to the S-VOL", "to the P-VOL"])
 
 
-@pytest.fixture(params=[False, True], ids=["active/passive", "stretched"])
+@pytest.fixture(params=[False, True], ids=["active/passive", "active_active"])
 async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
     """A split pair in which array A has rewritten the whole volume, and cannot read one block."""
-    pair = Stretched() if request.param else Pair(quorum=False)
+    pair = ActiveActive() if request.param else Pair(quorum=False)
     async with pair:
         await pair.mirror()
         await pair.a.do(PairVerb.SPLIT)
@@ -95,7 +95,7 @@ async def test_restart_resumes_with_the_region_of_the_bad_block(pair: Pair, is_f
     await p_vol.crash()
     await p_vol.start()
     await pair.connect()
-    if not isinstance(pair, Stretched):
+    if not isinstance(pair, ActiveActive):
         await p_vol.do(PairVerb.RECOVER, good_side=Side.S_VOL if is_fetch else Side.P_VOL)
     await until_reported(pair)
     assert p_vol.replica.copy.progress is not None and p_vol.replica.copy.progress.total_regions == 1

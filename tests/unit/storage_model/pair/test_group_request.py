@@ -31,9 +31,14 @@ def propose(request: PairRequest, **records: PairRecord) -> dict[str, PairEpoch]
 
     def value(name: str, each: PairRecord, own: PairRequest) -> PairEpoch:
         other = B if own.serial == A else A
-        is_stretched = name != "passive"
+        is_active_active = name != "passive"
         return next_epoch(
-            each, own, other_serial=other, quorum=name == "quorum", p_vol_written=False, is_stretched=is_stretched
+            each,
+            own,
+            other_serial=other,
+            quorum=name == "quorum",
+            p_vol_written=False,
+            is_active_active=is_active_active,
         )
 
     return proposed_epochs("db", records, next(iter(records)), replace(request, group=True), value)

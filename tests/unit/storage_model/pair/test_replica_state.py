@@ -11,8 +11,8 @@ from storage_model.pair.states import FenceLevel, PairState, Side
 from storage_model.pair.tiebreak import p_vol_arbiter
 
 PLAIN = PairIdentity("data", "", "volume", "a", "b", 1, is_quorum=False, fence=FenceLevel.NEVER)
-STRETCHED = replace(PLAIN, is_stretched=True)
-LEASED = replace(STRETCHED, uses_leases=True)
+ACTIVE_ACTIVE = replace(PLAIN, is_active_active=True)
+LEASED = replace(ACTIVE_ACTIVE, uses_leases=True)
 
 
 def record(state: PairState, *, in_sync: bool = True, **epoch: Any) -> PairRecord:
@@ -47,15 +47,15 @@ CASES = {
     "disk-failed": (PLAIN, replace(PSUE, disk_failed=("a",)), "FAILED LOCAL LOCAL NONE", "UNKNOWN BLOCK LOCAL NONE"),
     "rolled-back": (PLAIN, replace(PSUE, disk_failed=("b",), rolled_back=("b",)),
         "UP_TO_DATE LOCAL LOCAL NONE", "ROLLED_BACK BLOCK LOCAL NONE"),
-    "stretched-copy": (STRETCHED, record(PairState.COPY, in_sync=False),
+    "active-active-copy": (ACTIVE_ACTIVE, record(PairState.COPY, in_sync=False),
         "UP_TO_DATE MIRROR LOCAL NONE", "INCONSISTENT FORWARD FORWARD NONE"),
-    "stretched-witness": (STRETCHED, WITH_WITNESS,
+    "active-active-witness": (ACTIVE_ACTIVE, WITH_WITNESS,
         "UP_TO_DATE MIRROR CONFIRM WITNESS", "UP_TO_DATE FORWARD CONFIRM WITNESS"),
-    "stretched-witness-lost": (STRETCHED, WITHOUT_WITNESS,
+    "active-active-witness-lost": (ACTIVE_ACTIVE, WITHOUT_WITNESS,
         "UP_TO_DATE MIRROR LEASE P_VOL", "UP_TO_DATE FORWARD CONFIRM P_VOL"),
-    "stretched-swap-in-doubt": (STRETCHED, replace(WITHOUT_WITNESS, prepared=SWAP),
+    "active-active-swap-in-doubt": (ACTIVE_ACTIVE, replace(WITHOUT_WITNESS, prepared=SWAP),
         "UP_TO_DATE MIRROR CONFIRM P_VOL", "UP_TO_DATE FORWARD CONFIRM P_VOL"),
-    "stretched-fenced": (STRETCHED, replace(PSUE, ahead=("b",)),
+    "active-active-fenced": (ACTIVE_ACTIVE, replace(PSUE, ahead=("b",)),
         "STALE BLOCK LOCAL NONE", "UNKNOWN FORWARD FORWARD NONE"),
     "leased": (LEASED, WITH_WITNESS, "UP_TO_DATE MIRROR LEASE WITNESS", "UP_TO_DATE FORWARD LEASE WITNESS"),
     "leased-in-doubt": (LEASED, replace(WITH_WITNESS, prepared=SWAP),
@@ -78,9 +78,9 @@ def test_lost_writes_disable_lease_reads() -> None:
 
 
 def test_disk_fault_in_group_disables_fast_path_reads() -> None:
-    assert compute_replica_state(PSUE, STRETCHED, has_group_disk_fault=True).read.name == "RECHECK"
+    assert compute_replica_state(PSUE, ACTIVE_ACTIVE, has_group_disk_fault=True).read.name == "RECHECK"
 
 
 def test_p_vol_wins_by_default_only_without_witness_register() -> None:
-    assert compute_replica_state(WITHOUT_WITNESS, STRETCHED).wins_by_default
-    assert not compute_replica_state(WITH_WITNESS, STRETCHED).wins_by_default
+    assert compute_replica_state(WITHOUT_WITNESS, ACTIVE_ACTIVE).wins_by_default
+    assert not compute_replica_state(WITH_WITNESS, ACTIVE_ACTIVE).wins_by_default

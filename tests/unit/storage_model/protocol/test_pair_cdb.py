@@ -317,7 +317,7 @@ def test_status_matches_its_golden_bytes() -> None:
         0000000000010000  ; one region differs
         0000000000040000  ; four regions were busy
         0000000000000000  ; when a fault stopped the mirror
-        00                ; not stretched
+        00                ; not active/active
         01 00             ; progress is known, no unreadable blocks
         01 0000000000020000 0000000000030000 ; one mismatch
         00                ; protection: none

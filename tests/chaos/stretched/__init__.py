@@ -1,1 +1,0 @@
-"""Chaos test of stretched pairs: I/O at both arrays, fault injection, and a linearizability check."""
