@@ -128,7 +128,8 @@ class PersistentReserveIn(SCSICommand):
         elif service_action == PERSISTENT_RESERVE_IN.serviceaction.READ_RESERVATION:
             if len(body) >= 16:
                 result["reservation_key"] = scsi_ba_to_int(body[:8])
-                result["scope"], result["pr_type"] = body[13] >> 4, body[13] & 0xF
+                result["scope"] = body[13] >> 4
+                result["pr_type"] = body[13] & 0xF
         else:
             result["data"] = body
         return result

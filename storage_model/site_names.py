@@ -34,5 +34,7 @@ class SiteNames:
 
     def update(self, names: "SiteNames") -> None:
         """Take over all of ``names``."""
-        self.serial, self.site = names.serial, names.site
-        self.peer_serial, self.peer_site = names.peer_serial, names.peer_site
+        self.serial = names.serial
+        self.site = names.site
+        self.peer_serial = names.peer_serial
+        self.peer_site = names.peer_site

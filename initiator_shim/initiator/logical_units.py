@@ -33,7 +33,8 @@ async def read_relative_target_port(executor: CommandExecutor, lun: int, timeout
     descriptors = page[4 : 4 + int.from_bytes(page[2:4])]
     while len(descriptors) >= 4:
         designator = descriptors[4 : 4 + descriptors[3]]
-        association, designator_type = descriptors[1] >> 4 & 3, descriptors[1] & 0xF
+        association = descriptors[1] >> 4 & 3
+        designator_type = descriptors[1] & 0xF
         if (association, designator_type) == (_TARGET_PORT_ASSOCIATION, _RELATIVE_TARGET_PORT) and len(designator) == 4:
             return int.from_bytes(designator[2:])
         descriptors = descriptors[4 + len(designator) :]

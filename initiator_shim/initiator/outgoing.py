@@ -63,7 +63,8 @@ class PduSender:
             self._max_cmd_sn = max_cmd_sn
 
     def take_buffers(self) -> list[Buffer]:
-        buffers, self._buffers = self._buffers, []
+        buffers = self._buffers
+        self._buffers = []
         return buffers
 
     def send(self, pdu: Pdu) -> None:

@@ -440,5 +440,6 @@ class InitiatorSession:
         self._events.append(Ended(error))
 
     def _take_events(self) -> list[Event]:
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events

@@ -221,7 +221,8 @@ class RelayedConnection:
         """
         from_host = side is self.host_side
         other = self._array_side if from_host else self.host_side
-        relay, transport = self.relay, other.transport
+        relay = self.relay
+        transport = other.transport
         passthrough = relay.passthrough_bytes(from_host=from_host)
         while passthrough >= _MIN_SPLICE_BYTES and transport is not None and not transport.is_closing():
             if transport.get_write_buffer_size():

@@ -40,7 +40,8 @@ class InterceptRule(IntEnum):
     """Intercept a SCSI Command if its Initiator Task Tag or its CDB operation code is watched."""
 
 
-_ALWAYS, _COMMAND = int(InterceptRule.ALWAYS), int(InterceptRule.TAG_OR_OPERATION)
+_ALWAYS = int(InterceptRule.ALWAYS)
+_COMMAND = int(InterceptRule.TAG_OR_OPERATION)
 
 
 class PduScanner:
@@ -56,7 +57,9 @@ class PduScanner:
         self._tags: Container[int] = ()
         self._operations: Container[int] = ()
         self._max_data_segment_length = login_segment_length
-        self._header_length, self._data_digest = BHS_LENGTH, 0  # in bytes, the header with its digest but without AHS
+        # in bytes, the header with its digest but without AHS
+        self._header_length = BHS_LENGTH
+        self._data_digest = 0
         self._partial_header = b""  # the start of a header that has not fully arrived
         self._bytes_to_skip = 0  # the rest of a PDU that is being passed through
         self._bytes_to_capture = 0  # the rest of a PDU that is being intercepted
@@ -78,7 +81,8 @@ class PduScanner:
         the caller may change it at any time. ``operations`` holds the watched CDB operation codes.
         """
         self._rules = bytes(rules.get(byte & 0x3F, InterceptRule.NEVER) for byte in range(_FIRST_BYTE_VALUES))
-        self._tags, self._operations = tags, operations
+        self._tags = tags
+        self._operations = operations
         self._header_length = BHS_LENGTH + (DIGEST_LENGTH if header_digest else 0)
         self._data_digest = DIGEST_LENGTH if data_digest else 0
         self._max_data_segment_length = max_data_segment_length
@@ -96,7 +100,8 @@ class PduScanner:
             position = min(position + wanted, len(data))
             if len(self._partial_header) < BHS_LENGTH:
                 return position, None
-            head, self._partial_header = memoryview(self._partial_header), b""
+            head = memoryview(self._partial_header)
+            self._partial_header = b""
             _, pdu = self._scan(head, 0, passed)
             if pdu is not None:
                 return position, pdu
@@ -115,9 +120,15 @@ class PduScanner:
         """Run the scan loop. It is the hot path (0.4 µs per PDU), so attributes are cached in local variables."""
         if self._bytes_to_capture:
             return self._capture(data, position)
-        start, end = position, len(data)
-        rules, tags, operations, peek = self._rules, self._tags, self._operations, _PEEK.unpack_from
-        longest, header_length, data_digest = self._max_data_segment_length, self._header_length, self._data_digest
+        start = position
+        end = len(data)
+        rules = self._rules
+        tags = self._tags
+        operations = self._operations
+        peek = _PEEK.unpack_from
+        longest = self._max_data_segment_length
+        header_length = self._header_length
+        data_digest = self._data_digest
         position += self._bytes_to_skip
         last = end - BHS_LENGTH  # the last offset at which a complete header fits
         while position <= last:
@@ -139,7 +150,8 @@ class PduScanner:
             else:
                 position += header_length
         if position < end:
-            self._bytes_to_skip, self._partial_header = 0, bytes(data[position:])
+            self._bytes_to_skip = 0
+            self._partial_header = bytes(data[position:])
             end = position
         else:
             self._bytes_to_skip = position - end
@@ -166,7 +178,8 @@ class PduScanner:
         """
         self._bytes_to_capture = self._pdu_length(lengths)
         stream = self._stream
-        stream.header_digest, stream.data_digest = self._header_length > BHS_LENGTH, self._data_digest > 0
+        stream.header_digest = self._header_length > BHS_LENGTH
+        stream.data_digest = self._data_digest > 0
         stream.max_data_segment_length = self._max_data_segment_length
 
     def _capture(self, data: memoryview, position: int) -> tuple[int, RawPdu | None]:

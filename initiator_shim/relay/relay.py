@@ -30,7 +30,9 @@ MAX_BACKLOG_BYTES = 1 << 20  # array data queued behind a held response; above t
 MAX_PENDING_RESERVES = 256
 _LOGIN_SEGMENT_LENGTH = 8192
 _PROTOCOL_ERROR = RejectReason.PROTOCOL_ERROR
-_GOOD, _RESERVATION_CONFLICT = 0x00, 0x18  # SAM-5 5.3.1
+# SAM-5 5.3.1
+_GOOD = 0x00
+_RESERVATION_CONFLICT = 0x18
 _RESERVE_OPCODES = frozenset((OperationCode.RESERVE_6, OperationCode.RESERVE_10))
 _LOGOUT_SUCCESS = 0  # RFC 7143 §11.15.1
 _ABORT_TASK = 1  # RFC 7143 §11.5.1
@@ -172,7 +174,8 @@ class Relay:
 
         They may point into the receive buffer, so send them before the next socket read.
         """
-        outgoing, self._to_host = self._to_host, []
+        outgoing = self._to_host
+        self._to_host = []
         return outgoing
 
     def data_to_array(self) -> list[Buffer]:
@@ -180,7 +183,8 @@ class Relay:
 
         They may point into the receive buffer, so send them before the next socket read.
         """
-        outgoing, self._to_array = self._to_array, []
+        outgoing = self._to_array
+        self._to_array = []
         return outgoing
 
     def passthrough_bytes(self, *, from_host: bool) -> int:
@@ -203,7 +207,8 @@ class Relay:
 
     def receive_from_host(self, data: Buffer) -> list[Event]:
         events: list[Event] = []
-        view, position = memoryview(data), 0
+        view = memoryview(data)
+        position = 0
         while position < len(view):
             position, raw = self._host_scanner.advance(view, position, self._to_array)
             if raw is not None:
@@ -239,7 +244,8 @@ class Relay:
             self._reserves.pop(raw.itt, None)
 
     def _track_task_management(self, raw: RawPdu) -> None:
-        function, lun = raw.bhs[1] & 0x7F, lun_from_bytes(raw.bhs[8:16])
+        function = raw.bhs[1] & 0x7F
+        lun = lun_from_bytes(raw.bhs[8:16])
         referenced_task_tag = int.from_bytes(raw.bhs[20:24])
         for reserve in self._pending_reserves():
             if (
@@ -313,10 +319,12 @@ class Relay:
     def _hold_if_good(self, raw: RawPdu, events: list[Event]) -> bool:
         """Hold a RESERVE response and return True if its status is GOOD (step 112). Other responses are not held."""
         reserve = self._reserves.pop(raw.itt)
-        response, status = raw.bhs[2], raw.bhs[3]
+        response = raw.bhs[2]
+        status = raw.bhs[3]
         if response != 0 or status != _GOOD:
             return False
-        self._held_reserve, self._held_response = reserve, raw
+        self._held_reserve = reserve
+        self._held_response = raw
         events.append(ArbitrationNeeded(self.nexus, reserve.lun, reserve.itt))
         return True
 
@@ -350,7 +358,8 @@ class Relay:
         response = self._held_response
         self._held_reserve = self._held_response = None
         self._to_host += self._encode(response if good else _to_reservation_conflict(response))
-        backlog, self._backlog = self._backlog, bytearray()
+        backlog = self._backlog
+        self._backlog = bytearray()
         self._read_from_array(memoryview(backlog), events)
         return events
 
@@ -359,7 +368,8 @@ class Relay:
         relayed = self._rewrite_text(raw, self._array_text, _LOGIN_SEGMENT_LENGTH)
         if status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8 and self._login.redirected_to:
             events.append(Redirected(self._login.initiator_name, self._login.redirected_to))
-        transit, next_stage = raw.bhs[1] & 0x80, raw.bhs[1] & 3
+        transit = raw.bhs[1] & 0x80
+        next_stage = raw.bhs[1] & 3
         return relayed, bool(transit) and next_stage == Stage.FULL_FEATURE_PHASE and status == LoginStatus.SUCCESS
 
     def _enter_full_feature(self) -> None:

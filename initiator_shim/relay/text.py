@@ -65,7 +65,8 @@ class TextStream:
             rewritten = rewritten[:-1]  # preserve a missing final NUL, for the receiver to handle
         if len(rewritten) > limit and more_follows:
             cut = rewritten.rfind(b"\0", 0, limit) + 1
-            rewritten, self._partial_pair = rewritten[:cut], rewritten[cut:] + self._partial_pair
+            self._partial_pair = rewritten[cut:] + self._partial_pair
+            rewritten = rewritten[:cut]
         if len(rewritten) > limit or len(self._partial_pair) > limit:
             raise RemoteProtocolError("text is too long for its PDU after inserting the shim's address", _TOO_LONG)
         return rewritten
@@ -141,7 +142,8 @@ class LoginTracker:
         reduced.
         """
         try:
-            key, value = pair[0].decode(), pair[1].decode()
+            key = pair[0].decode()
+            value = pair[1].decode()
         except UnicodeDecodeError:
             return pair  # let the receiver reject it
         changed = clamp_value(key, value)

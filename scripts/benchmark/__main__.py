@@ -142,7 +142,8 @@ async def _measure_operations(build: Build, directory: Path, programs: Programs)
 
 async def _measure_scale(name: str, setup: scale.Setup, other_build: Build | None) -> scale.Figures:
     """Run one experiment, and return this build's figures. The other build may fail, because it may not scale."""
-    own, other = await scale.EXPERIMENTS[name](setup), None
+    own = await scale.EXPERIMENTS[name](setup)
+    other = None
     if other_build is not None:
         try:
             other = await scale.EXPERIMENTS[name](replace(setup, build=other_build))

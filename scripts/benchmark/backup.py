@@ -29,10 +29,14 @@ from target.management.setup import commands
 from target.management.setup.options import VAULT_PORT
 
 _HOST = f"{INITIATOR}-0"  # the first session of the load generator
-_NEAR, _FAR = "192.0.2.1", "192.0.2.2"
-_LINK_BYTES_PER_SECOND, _ROUND_TRIP_SECONDS = 200e6 / 8, 0.1
-_TUNSETIFF, _IFF_TUN_NO_PI = 0x400454CA, 0x1001
-_ROUNDS, _IOPS_ROUNDS = 3, 31
+_NEAR = "192.0.2.1"
+_FAR = "192.0.2.2"
+_LINK_BYTES_PER_SECOND = 200e6 / 8
+_ROUND_TRIP_SECONDS = 0.1
+_TUNSETIFF = 0x400454CA
+_IFF_TUN_NO_PI = 0x1001
+_ROUNDS = 3
+_IOPS_ROUNDS = 31
 
 
 async def _start_long_link(port: int) -> None:
@@ -46,10 +50,13 @@ async def _start_long_link(port: int) -> None:
 
 def _reflect(device: int, port: int) -> None:
     """Return each IPv4 packet with its addresses exchanged. The bottleneck drops what exceeds one round trip."""
-    towards, back, busy_until = deque[tuple[float, bytes]](), deque[tuple[float, bytes]](), 0.0
+    towards = deque[tuple[float, bytes]]()
+    back = deque[tuple[float, bytes]]()
+    busy_until = 0.0
     while True:
         if select.select([device], [], [], 0.001 if towards or back else None)[0]:
-            packet, now = os.read(device, 2048), time.monotonic()
+            packet = os.read(device, 2048)
+            now = time.monotonic()
             packet = packet[:12] + packet[16:20] + packet[12:16] + packet[20:]
             if int.from_bytes(packet[22:24]) != port:
                 back.append((now, packet))
@@ -98,9 +105,11 @@ class _Bench:
 
     async def incremental(self) -> None:
         """Compare the backup of 1 % of a full volume with a copy of its exported snapshot."""
-        lun, count = await self.add_volume("large", self.size_bytes), self.size_bytes // REGION_BYTES // 100
+        lun = await self.add_volume("large", self.size_bytes)
+        count = self.size_bytes // REGION_BYTES // 100
         await self.programs.sweep(self.url(lun), self.size_bytes, is_write=True)
-        names, copy = {"name": "large", "snapshot": "nightly"}, self.directory / "copy.qcow2"
+        names = {"name": "large", "snapshot": "nightly"}
+        copy = self.directory / "copy.qcow2"
         await self.source.manage("snapshot create", **names)
         (export,) = (await self.source.manage("snapshot export", **names, host=_HOST, force=True))["luns"]
         full = await seconds_of(output_of("qemu-img", "convert", "-O", "qcow2", *self.qemu_image(export["lun"]), copy))
@@ -111,13 +120,15 @@ class _Bench:
         print(f"{format_bytes(self.size_bytes)}: qemu-img convert {full:.1f} s, first backup {first:.1f} s")
         for number in range(_ROUNDS):
             await self.change(lun, count, 100, number)
-            before, seconds = _count_loopback_bytes(), await seconds_of(self.source.manage("backup run", name="large"))
+            before = _count_loopback_bytes()
+            seconds = await seconds_of(self.source.manage("backup run", name="large"))
             traffic = (_count_loopback_bytes() - before) / (count * REGION_BYTES)
             print(f"1 % changed: {seconds:.2f} s, {full / seconds:.1f} times as fast; traffic {traffic:.3f} times")
 
     async def distant(self) -> None:
         """Measure the share of a long link that carries data, from the command to the recovery point."""
-        lun, changed_bytes = await self.add_volume("distant", GIB), 512 * MIB
+        lun = await self.add_volume("distant", GIB)
+        changed_bytes = 512 * MIB
         await self.add_backup("distant", replace(self.token, address=self.token.address._replace(host=_FAR)))
         for number in range(_ROUNDS):
             await self.change(lun, changed_bytes // REGION_BYTES, 2, number)
@@ -127,7 +138,8 @@ class _Bench:
 
     async def tracking(self) -> None:
         """Compare the write IOPS of one volume with and without a backup, between transfers."""
-        load, ratios = Load(write_percent=100), []
+        load = Load(write_percent=100)
+        ratios = []
         url = self.url(await self.add_volume("busy", load.span))
         await self.programs.sweep(url, load.span, is_write=True)
         for _ in range(_IOPS_ROUNDS):
@@ -141,7 +153,8 @@ class _Bench:
 
 async def _run(directory: Path, size_bytes: int, experiments: list[str]) -> None:
     await output_of("ip", "link", "set", "lo", "up")
-    source, vault = ManagedSite(directory, "berlin"), ManagedSite(directory, "oslo", host=_NEAR)
+    source = ManagedSite(directory, "berlin")
+    vault = ManagedSite(directory, "oslo", host=_NEAR)
     await _start_long_link(VAULT_PORT)
     source.init()
     token = VaultToken.decode(commands.init_vault(vault.state, vault.options, None, "400s")["vault_token"])
@@ -152,7 +165,8 @@ async def _run(directory: Path, size_bytes: int, experiments: list[str]) -> None
 
 
 def main() -> None:
-    parser, names = argparse.ArgumentParser(description=__doc__), ["tracking", "distant", "incremental"]
+    parser = argparse.ArgumentParser(description=__doc__)
+    names = ["tracking", "distant", "incremental"]
     parser.add_argument("--size", default="32GiB", help="of the large volume, which needs twice that in /var/tmp")
     parser.add_argument("--only", nargs="+", choices=names, default=names)
     options = parser.parse_args()

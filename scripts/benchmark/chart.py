@@ -3,8 +3,13 @@
 from collections.abc import Mapping
 from enum import StrEnum
 
-_WIDTH, _BARS_LEFT, _LONGEST_BAR = 720, 160, 490
-_TITLE_HEIGHT, _BAR_PITCH, _BAR_HEIGHT, _GROUP_GAP = 22, 18, 14, 12
+_WIDTH = 720
+_BARS_LEFT = 160
+_LONGEST_BAR = 490
+_TITLE_HEIGHT = 22
+_BAR_PITCH = 18
+_BAR_HEIGHT = 14
+_GROUP_GAP = 12
 _TEXT_COLOUR = "#737b85"
 
 
@@ -37,12 +42,14 @@ def describe(groups: Groups) -> str:
 
 def draw(groups: Groups) -> str:
     """Return the SVG document. Each group has its own scale, because the loads differ by orders of magnitude."""
-    elements, top = [], 0
+    elements = []
+    top = 0
     for title, bars in groups.items():
         elements.append(f'<text x="0" y="{top + 15}" font-size="15" font-weight="bold">{title}</text>')
         top += _TITLE_HEIGHT
         for name, iops in bars.items():
-            length, baseline = max(1, round(_LONGEST_BAR * iops / max(bars.values()))), top + _BAR_HEIGHT - 2
+            length = max(1, round(_LONGEST_BAR * iops / max(bars.values())))
+            baseline = top + _BAR_HEIGHT - 2
             elements += [
                 f'<text x="{_BARS_LEFT - 8}" y="{baseline}" text-anchor="end">{name}</text>',
                 f'<rect x="{_BARS_LEFT}" y="{top}" width="{length}" height="{_BAR_HEIGHT}" fill="{_COLOURS[name]}"/>',

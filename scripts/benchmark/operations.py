@@ -28,7 +28,9 @@ from target.harness.waiting import wait_until
 _LUN = 0
 _COPY_SECONDS = 600.0
 _COPIED = re.compile(r"copied \d+ regions, (\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
-_RESERVE, _RELEASE, _TEST_UNIT_READY = b"\x16" + bytes(5), b"\x17" + bytes(5), bytes(6)
+_RESERVE = b"\x16" + bytes(5)
+_RELEASE = b"\x17" + bytes(5)
+_TEST_UNIT_READY = bytes(6)
 
 
 class _Copy(NamedTuple):
@@ -68,9 +70,11 @@ async def _finished_copy(array: SiteArray) -> _Copy:
 
 async def copies(build: Build, directory: Path, programs: Programs, size: int) -> dict[str, str]:
     """Measure the initial copy and two resyncs of a full volume of ``size`` bytes."""
-    pair, writes = PairSpec("copies", str(size)), Load(write_percent=100, span=size)
+    pair = PairSpec("copies", str(size))
+    writes = Load(write_percent=100, span=size)
     async with _two_sites(build, directory, pair) as sites:
-        array, url = sites.a, sites.a.urls[_LUN]
+        array = sites.a
+        url = sites.a.urls[_LUN]
         await programs.sweep(url, size, is_write=True)
         dd_seconds = await _time_dd(array.state / pair.file_name)
         await _send(array, PairOut.CREATE)

@@ -86,7 +86,8 @@ class Programs:
         generator = await ChildProcess.start("load", self._load_command(url, load, seconds), self._directory)
         try:
             await generator.read_line()
-            cost, started = clock(), time.perf_counter()
+            cost = clock()
+            started = time.perf_counter()
             if not (result := await generator.read_line()):
                 raise ProcessFailed(f"{load} on {url} failed:\n{generator.log_tail()}")
             return (clock() - cost) / (time.perf_counter() - started) / Sample(**json.loads(result)).iops
@@ -101,7 +102,8 @@ class Programs:
     @asynccontextmanager
     async def delayed(self, port: int) -> AsyncIterator[int]:
         """Yield a loopback port that leads to ``port`` with a round trip of ``ROUND_TRIP_SECONDS``."""
-        own_port, one_way_us = free_port(), round(ROUND_TRIP_SECONDS / 2 * 1e6)
+        own_port = free_port()
+        one_way_us = round(ROUND_TRIP_SECONDS / 2 * 1e6)
         command = [str(word) for word in (self._directory / "delay", own_port, port, one_way_us)]
         relay = await ChildProcess.start("delay", command, self._directory)
         try:
@@ -142,7 +144,8 @@ async def replicating_qemu(directory: Path, primary: Path, secondary: Path) -> A
     async with AsyncExitStack() as stack:
 
         async def serve(endpoint: str, *options: str) -> int:
-            port, credentials = free_port(), f"--object=tls-creds-psk,id=tls,endpoint={endpoint},dir={directory}"
+            port = free_port()
+            credentials = f"--object=tls-creds-psk,id=tls,endpoint={endpoint},dir={directory}"
             common = "--persistent", "--shared=4", "--bind=127.0.0.1", f"--port={port}", "--cache=writeback"
             server = await ChildProcess.start("qemu-nbd", ["qemu-nbd", *common, credentials, *options], directory)
             stack.push_async_callback(server.kill)

@@ -3,7 +3,10 @@
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-KIB, MIB, GIB, TIB = 1 << 10, 1 << 20, 1 << 30, 1 << 40
+KIB = 1 << 10
+MIB = 1 << 20
+GIB = 1 << 30
+TIB = 1 << 40
 VOLUME_BYTES = 32 * GIB
 """The size of every volume. The backing files are sparse."""
 CACHED_BYTES = 128 * MIB
@@ -103,8 +106,10 @@ def _versus_link(volume: Volume, load: Load, goal: float) -> Row:
     return Row(Run(volume, load), None, goal)
 
 
-_READ, _WRITE = Load(), Load(write_percent=100)
-_RESERVED_READ, _RESERVED_WRITE = Load(is_reserved=True), Load(write_percent=100, is_reserved=True)
+_READ = Load()
+_WRITE = Load(write_percent=100)
+_RESERVED_READ = Load(is_reserved=True)
+_RESERVED_WRITE = Load(write_percent=100, is_reserved=True)
 _WIDE_WRITE = replace(_RESERVED_WRITE, span=VOLUME_BYTES)
 _LONE_WRITE = replace(_RESERVED_WRITE, depth=1)
 _LONG_READ = Load(length=256 * KIB, depth=16, is_sequential=True)

@@ -137,7 +137,8 @@ async def _command_cpu_seconds(setup: Setup, array: MeasuredArray, idle_share: f
 
 async def _kill_and_return(sites: Sites, busy_loops: int) -> Figures:
     """Kill array ``a``, wait for the failover, and measure from its restart until all pairs are protected."""
-    threads, remark = 0, ""
+    threads = 0
+    remark = ""
 
     def has_failed_over(status: PairStatus) -> bool:
         return status.state is not PairState.PAIR and status.host_service is HostService.READ_WRITE
@@ -163,7 +164,8 @@ async def _kill_and_return(sites: Sites, busy_loops: int) -> Figures:
     await sites.until(is_ready)
     await sites.a.kill()
     await sites.b.until(has_failed_over, sites.luns)
-    link_losses, lost_images = count_link_losses(), count_lost_images()
+    link_losses = count_link_losses()
+    lost_images = count_lost_images()
     async with AsyncExitStack() as stack:
         for _ in range(busy_loops):
             loop = await ChildProcess.start("busy", ["sh", "-c", "while :; do :; done"], sites.a.directory)
@@ -199,7 +201,8 @@ async def sessions(setup: Setup) -> Figures:
 
 async def verify(setup: Setup) -> Figures:
     """Measure the initial copy and the verify of data, and the verify of an empty volume, over the delayed link."""
-    data, empty = setup.length(512 * MIB), setup.length(10 * TIB)
+    data = setup.length(512 * MIB)
+    empty = setup.length(10 * TIB)
     async with setup.sites([data, empty], is_distant=True) as sites:
         await setup.programs.sweep(sites.a.url(0), data, is_write=True)
         await output_of("sync", "--file-system", sites.a.state)
@@ -221,7 +224,8 @@ async def _time_verify(array: MeasuredArray, lun: int, limit_seconds: float) -> 
     await array.send(PairOut.VERIFY, lun)
     with suppress(WaitTimeout):
         await array.until(lambda status: status.verify is not VerifyState.RUNNING, [lun], limit_seconds)
-    status, seconds = await array.status(lun), time.perf_counter() - started
+    status = await array.status(lun)
+    seconds = time.perf_counter() - started
     if status.verify is VerifyState.ENDED and not status.verify_differing_bytes:
         return Figure(seconds, "s")
     if status.verify is VerifyState.RUNNING and status.verified_bytes:
@@ -234,7 +238,8 @@ async def _time_verify(array: MeasuredArray, lun: int, limit_seconds: float) -> 
 
 async def snapshot(setup: Setup) -> Figures:
     """Measure writes that are each the first to their region after a snapshot. The volume is not replicated."""
-    figures, offset = {}, 0
+    figures = {}
+    offset = 0
     spans = {1: setup.length(64 * MIB), 32: setup.length(448 * MIB)}
     size = sum(spans.values())
     async with setup.sites([size]) as sites:
@@ -252,7 +257,8 @@ async def snapshot(setup: Setup) -> Figures:
 
 async def zeroing(setup: Setup) -> Figures:
     """Measure WRITE SAME and UNMAP on holes."""
-    zeroed, unmapped = setup.length(4 * GIB), setup.length(256 * GIB)
+    zeroed = setup.length(4 * GIB)
+    unmapped = setup.length(256 * GIB)
 
     async def time_qemu_io(url: str, command: str, length: int) -> Figure:
         pieces = (f"--cmd={command} {offset} {min(GIB, length - offset)}" for offset in range(0, length, GIB))

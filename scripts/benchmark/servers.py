@@ -49,7 +49,8 @@ class Servers:
 
     async def measure(self, row: Row, rounds: int, seconds: float, other_build: Build | None = None) -> Result:
         """Alternate between the row's run and the runs that it is compared with, because a machine's speed drifts."""
-        volume, load = row.run.volume, row.run.load
+        volume = row.run.volume
+        load = row.run.load
         runs = {"own": (_Server(volume), load)}
         if other_build is not None:
             runs["other build"] = _Server(volume, other_build), load
@@ -101,7 +102,8 @@ class Servers:
         """Start the servers of ``volume``, and return the URLs of all their volumes."""
         directory = self._directory / build.name / volume.name.lower()
         directory.mkdir(parents=True)
-        image, enter = directory / "data.vol", self._stack.enter_async_context
+        image = directory / "data.vol"
+        enter = self._stack.enter_async_context
         match volume:
             case Volume.TGT:
                 return {volume: await enter(tgt(directory, _create_sparse(image)))}

@@ -91,7 +91,8 @@ class MeasuredArray(SiteArray):
                 return condition(await report_pair_status(session, lun, TIMEOUT_SECONDS))
 
             for lun in luns:
-                what, left = f"{self.name}: the pair at LUN {lun}", deadline - time.monotonic()
+                what = f"{self.name}: the pair at LUN {lun}"
+                left = deadline - time.monotonic()
                 await wait_until(partial(is_met, lun), within=left, what=what, interval=_POLL_SECONDS)
 
 
@@ -138,7 +139,8 @@ class Sites:
                     config.write(section("[[access]]", initiator=OPERATOR, admin=True) + hosts)
                 return await stack.enter_async_context(running(build.select(array)))
 
-            port_a, port_b = free_port(), free_port()
+            port_a = free_port()
+            port_b = free_port()
             b = await start("b", "a", port_b, port_a, tag=2)
             to_b = await stack.enter_async_context(programs.delayed(port_b)) if is_distant else port_b
             a = await start("a", "b", port_a, to_b, tag=None)

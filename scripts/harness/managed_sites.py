@@ -102,7 +102,8 @@ class ManagedSites:
     def __init__(self, directory: Path, *, has_witness: bool = True) -> None:
         self.directory = directory
         self.witness = WitnessProcess(directory)
-        self.berlin, self.paris = ManagedSite(directory, "berlin"), ManagedSite(directory, "paris")
+        self.berlin = ManagedSite(directory, "berlin")
+        self.paris = ManagedSite(directory, "paris")
         self._has_witness = has_witness
         self._machines = [self.berlin, self.paris]
 

@@ -104,7 +104,8 @@ class TwoSites(Generic[SiteT]):
         *,
         has_cable: bool = True,
     ) -> None:
-        port_a, port_b = free_port(), free_port()
+        port_a = free_port()
+        port_b = free_port()
         self.pairs = pairs
         self.cable = LinkProxy(("127.0.0.1", port_b))
         self._cable_port = free_port() if has_cable else None

@@ -15,7 +15,9 @@ from scripts.libiscsi_suite.kinds import KINDS, Kind
 from scripts.libiscsi_suite.suite_run import TEST_TIMEOUT_SECONDS, KindRun, Tool, list_tests, run_kind
 from storage_model.errors import UserError
 
-_FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
+_FAILED = 1
+_USAGE = 2
+_INTERRUPTED = 130
 TOOL = "iscsi-test-cu"
 
 

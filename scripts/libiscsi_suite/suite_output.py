@@ -82,7 +82,8 @@ def parse_output(lines: Iterable[str]) -> tuple[Mapping[str, Result], str]:
 
     The error is "" otherwise. If a test ran twice, the second result counts.
     """
-    suite, test = "", _Test()
+    suite = ""
+    test = _Test()
     tests: list[tuple[str, _Test]] = []
     summary: re.Match[str] | None = None
     for line in lines:

@@ -101,7 +101,8 @@ async def run_suite(tool: Tool, run: Run, urls: Sequence[str], directory: Path) 
             break
         reason = f"timed out after {tool.test_timeout_seconds:g} s (see {output})"
         results[list(found)[-1]] = Result(Outcome.FAILED, reason)
-        selector, output_error = ",".join(f"ALL.{test}" for test in run.tests if test not in results), ""
+        selector = ",".join(f"ALL.{test}" for test in run.tests if test not in results)
+        output_error = ""
     if not output_error and all(result.outcome is not Outcome.FAILED for result in results.values()):
         output.unlink()
     return KindRun(results, [f"{run.selector}: {output_error} (see {output})"] if output_error else [])
@@ -132,7 +133,8 @@ async def _run_tool(command: Sequence[str], environment: Mapping[str, str], outp
             preexec_fn=_bound,
         )
         try:
-            deadline, tail = time.monotonic() + limit_seconds, b""
+            deadline = time.monotonic() + limit_seconds
+            tail = b""
             while time.monotonic() < deadline:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(process.wait(), _POLL_SECONDS)

@@ -202,7 +202,8 @@ def select_requests(text: str) -> frozenset[RequestType]:
     if codes := re.fullmatch(r"(?:0x)?([0-9a-f]{1,2})h?(?:/(?:0x)?([0-9a-f]{1,2})h?)?", text, re.IGNORECASE):
         if not re.match("0x|..?h", text, re.IGNORECASE):
             raise UserError(f"on={text} is ambiguous", fix="write an operation code in hexadecimal, as 0x28 or 28h")
-        code, action = int(codes[1], 16), int(codes[2], 16) if codes[2] else None
+        code = int(codes[1], 16)
+        action = int(codes[2], 16) if codes[2] else None
         found = frozenset(each for key, each in COMMANDS.items() if key[0] == code and action in (None, key[1]))
         if action is not None and (code not in _SERVICE_ACTIONS or action > 0x1F):
             raise UserError(f"on={text}: the array knows no such service action", fix=f"use on=0x{code:02X}")

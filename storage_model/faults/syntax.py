@@ -194,7 +194,8 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
 
 def _select_for_effect(fault: Fault, name: str) -> frozenset[RequestType]:
     """Return the requests of ``on=name`` to which the effect of ``fault`` can apply. Raises UserError."""
-    selected, is_reply = select_requests(name), fault.effect is Effect.REPLY
+    selected = select_requests(name)
+    is_reply = fault.effect is Effect.REPLY
     if selected <= requests.ALL_REQUESTS:
         if is_reply and all(each.code in (PAIR_CONTROL_IN, PAIR_CONTROL_OUT) for each in selected):
             raise UserError(
@@ -264,7 +265,8 @@ def _parse_schedule(fault: Fault, options: Mapping[str, str]) -> FaultSchedule:
         raise UserError(
             f"{'duration' if duration == 0 else 'probability'}=0 would never fire", fix="use a larger value"
         )
-    after, every = counts.get("after", 0), counts.get("every", 1)
+    after = counts.get("after", 0)
+    every = counts.get("every", 1)
     return FaultSchedule(counts.get("times"), after, every, duration, probability, counts.get("seed"))
 
 

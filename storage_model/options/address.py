@@ -36,7 +36,8 @@ def split_address(text: str, default_port: int | None = None, *, brackets: bool 
         raise ValueError(mistake)
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
-        host, port = text, "" if default_port is None else str(default_port)
+        host = text
+        port = "" if default_port is None else str(default_port)
     bare = host.removeprefix("[").removesuffix("]")
     if not is_host(bare) or (brackets and ":" in bare and not host.startswith("[")):
         raise ValueError("not HOST:PORT; write an IPv6 address in brackets, as in [::1]:3260")

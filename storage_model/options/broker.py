@@ -99,7 +99,8 @@ def _parse_url(url: str, where: Callable[[str], str]) -> tuple[bool, str | None,
     )
     try:
         parts = urlsplit(url)
-        host, port = parts.hostname or "", parts.port
+        host = parts.hostname or ""
+        port = parts.port
         is_valid = parts.scheme in _DEFAULT_PORTS and is_host(host) and host.isprintable()
     except ValueError:
         raise invalid_url from None

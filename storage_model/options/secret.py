@@ -17,7 +17,9 @@ MAX_SECRET_BYTES = 255
 # The extended attribute system.posix_acl_access (linux/posix_acl_xattr.h): a version, then tag, permissions and ID.
 _ACL_HEADER = struct.pack("<I", 2)
 _ACL_ENTRY = struct.Struct("<HHI")
-_ACL_USER, _ACL_GROUP_OBJ, _ACL_GROUP = 0x02, 0x04, 0x08
+_ACL_USER = 0x02
+_ACL_GROUP_OBJ = 0x04
+_ACL_GROUP = 0x08
 
 
 class Secret:

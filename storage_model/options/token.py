@@ -57,7 +57,8 @@ class JoinToken:
 
     def encode(self) -> str:
         """Return the token as one word of lower-case letters and digits."""
-        name, serial = f"{self.issuer} {self.target_name}".strip().encode(), int(self.serial).to_bytes(5, "big")
+        name = f"{self.issuer} {self.target_name}".strip().encode()
+        serial = int(self.serial).to_bytes(5, "big")
         values = self.is_replacement, serial, self.expires_at, self.fingerprint, self.secret, self.address.port
         return _encode_word(_PREFIX, _HEADER.pack(*values, len(name)) + name + _encode_host(self.address.host))
 

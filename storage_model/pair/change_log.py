@@ -20,7 +20,8 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
     ``fault`` is the cause of a suspension within an epoch. All other causes are derived from the records, so that both
     arrays log the same cause although only one of them received the request.
     """
-    old, new = _properties(before, identity), _properties(after, identity)
+    old = _properties(before, identity)
+    new = _properties(after, identity)
     changes = [f"{name} {old[name]} -> {new[name]}".lstrip() for name in old if old[name] != new[name]]
     if not changes:
         return ""
@@ -39,7 +40,8 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
 
 def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]:
     """Return the properties of a pair record whose changes are logged, by label. The first is the state, unlabelled."""
-    state, epoch = compute_replica_state(record, identity), record.committed
+    state = compute_replica_state(record, identity)
+    epoch = record.committed
     arbiter = "none"
     if epoch.arbiter and record.state is PairState.PAIR:
         arbiter = "primary" if is_p_vol_arbiter(epoch.arbiter) else "witness"

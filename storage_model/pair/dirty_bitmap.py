@@ -16,8 +16,11 @@ PAGE_BYTES = 512
 
 PAGE_REGIONS = PAGE_BYTES * 8
 _FULL = (1 << PAGE_REGIONS) - 1
-_EMPTY_BYTES, _FULL_BYTES = bytes(PAGE_BYTES), b"\xff" * PAGE_BYTES
-_EMPTY_TAG, _FULL_TAG, _MIXED_TAG = b"\0", b"\1", b"\2"
+_EMPTY_BYTES = bytes(PAGE_BYTES)
+_FULL_BYTES = b"\xff" * PAGE_BYTES
+_EMPTY_TAG = b"\0"
+_FULL_TAG = b"\1"
+_MIXED_TAG = b"\2"
 _COMPRESS_PAGES = 1024
 
 
@@ -80,7 +83,8 @@ class DirtyBitmap:
     def copy(self) -> "DirtyBitmap":
         """Return a bitmap with the same bits."""
         other = DirtyBitmap(self.size_bytes)
-        other._pages, other._count = self._pages.copy(), self._count
+        other._pages = self._pages.copy()
+        other._count = self._count
         return other
 
     def resize(self, size_bytes: int) -> None:
@@ -96,7 +100,8 @@ class DirtyBitmap:
             return
         pages = self._pages
         for region in regions:
-            page, bit = region // PAGE_REGIONS, 1 << region % PAGE_REGIONS
+            page = region // PAGE_REGIONS
+            bit = 1 << region % PAGE_REGIONS
             bits = pages.get(page, 0)
             if not bits & bit:
                 pages[page] = bits | bit
@@ -104,7 +109,8 @@ class DirtyBitmap:
 
     def clear(self, region: int) -> bool:
         """Clear the bit of ``region``. Return True if it was set."""
-        page, bit = region // PAGE_REGIONS, 1 << region % PAGE_REGIONS
+        page = region // PAGE_REGIONS
+        bit = 1 << region % PAGE_REGIONS
         bits = self._pages.get(page, 0)
         if not bits & bit:
             return False
@@ -140,7 +146,8 @@ class DirtyBitmap:
 
     def clear_all(self) -> None:
         """Clear every region's bit."""
-        self._pages, self._count = {}, 0
+        self._pages = {}
+        self._count = 0
 
     def union(self, other: "DirtyBitmap") -> None:
         """Set all bits that are set in ``other``, which must not be larger."""
@@ -183,9 +190,11 @@ class DirtyBitmap:
         first = self.next_dirty(start)
         if first is None:
             return range(0)
-        end, limit = first, self.region_count if max_regions is None else first + max_regions
+        end = first
+        limit = self.region_count if max_regions is None else first + max_regions
         while end < limit:
-            bits, skipped = self._pages.get(end // PAGE_REGIONS, 0), end % PAGE_REGIONS
+            bits = self._pages.get(end // PAGE_REGIONS, 0)
+            skipped = end % PAGE_REGIONS
             length = PAGE_REGIONS - skipped if bits is _FULL else _lowest_bit(~(bits >> skipped))
             end += length
             if skipped + length < PAGE_REGIONS:
@@ -214,7 +223,9 @@ class DirtyBitmap:
 
     def compress(self) -> bytes:
         """Return the bitmap for the link: with zlib, a tag for each page, and the bits of each partly dirty page."""
-        stream, end, parts = zlib.compressobj(1), max(self._pages, default=-1) + 1, []
+        stream = zlib.compressobj(1)
+        end = max(self._pages, default=-1) + 1
+        parts = []
         for first in range(0, end, _COMPRESS_PAGES):
             pages = map(self._pages.get, range(first, min(first + _COMPRESS_PAGES, end)))
             tagged = (
@@ -231,7 +242,8 @@ class DirtyBitmap:
     @classmethod
     def decompress(cls, compressed: bytes, size_bytes: int) -> "DirtyBitmap":
         """Parse the output of :meth:`compress`. Bits beyond ``size_bytes`` are ignored. Raises ValueError."""
-        bitmap, stream = cls(size_bytes), zlib.decompressobj()
+        bitmap = cls(size_bytes)
+        stream = zlib.decompressobj()
         limit = bitmap.page_count * (PAGE_BYTES + 1)
         try:
             data = stream.decompress(compressed, limit)
@@ -299,7 +311,8 @@ def _masks(regions: range) -> Iterator[tuple[int, int]]:
     """Yield each page that has some of the adjacent ``regions``, with their bits."""
     if not regions:
         return
-    (first, low), (last, high) = divmod(regions.start, PAGE_REGIONS), divmod(regions.stop - 1, PAGE_REGIONS)
+    first, low = divmod(regions.start, PAGE_REGIONS)
+    last, high = divmod(regions.stop - 1, PAGE_REGIONS)
     if first == last:
         yield first, (2 << high) - (1 << low)
         return
@@ -325,7 +338,8 @@ def _parse_tagged_pages(data: bytes, page_count: int) -> Iterator[tuple[int, int
     """Yield the number and the bits of each page of a decompressed bitmap that is not empty. Raises ValueError."""
     at = 0
     for page in range(page_count):
-        tag, at = data[at : at + 1], at + 1
+        tag = data[at : at + 1]
+        at = at + 1
         if not tag:
             return
         if tag == _FULL_TAG:

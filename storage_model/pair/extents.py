@@ -36,7 +36,8 @@ def subtract_extent(extents: Extents, start: int, end: int) -> Extents:
 
 def intersect_extents(first: Extents, second: Extents) -> Extents:
     """Return the bytes that are in both lists."""
-    common, low = [], 0
+    common = []
+    low = 0
     for start, end in sorted([*first, *second]):
         if start < low:
             common.append((start, min(low, end)))

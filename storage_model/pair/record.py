@@ -254,7 +254,8 @@ class PairRecord(Stored, frozen=True):
     @property
     def basis(self) -> PairEpoch:
         """The committed epoch with the changes of ``pending_restore``. This array's next epoch builds on it."""
-        committed, pending = self.committed, self.pending_restore
+        committed = self.committed
+        pending = self.pending_restore
         if pending is None:
             return committed
         should_arm = committed.should_arm or pending.should_arm
@@ -351,7 +352,8 @@ class PairRecord(Stored, frozen=True):
 
         Writes are blocked until the outcome is known, except on a writable S-VOL that is not a quorum volume.
         """
-        prepared, committed = self.prepared, self.committed
+        prepared = self.prepared
+        committed = self.committed
         return prepared is not None and (prepared.owner, prepared.p_serial) != (committed.owner, committed.p_serial)
 
     @property

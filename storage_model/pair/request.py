@@ -184,7 +184,9 @@ def needs_new_wwid(record: PairRecord, source: Side, *, is_quorum: bool, is_spli
     As in a takeover, a source that only may be stale keeps the WWID. So does a quorum disk, which its cluster must not
     lose, unless a replica was rolled back or replaced. ``is_split_brain`` is True if a superseded replica has writes.
     """
-    committed, pending, is_p_vol = record.committed, record.pending_restore, source is Side.P_VOL
+    committed = record.committed
+    pending = record.pending_restore
+    is_p_vol = source is Side.P_VOL
 
     def names_source(serials: Iterable[str]) -> bool:
         return any((each == committed.p_serial) is is_p_vol for each in serials)
@@ -291,7 +293,7 @@ def _adjusted_epoch(
 
 
 def _configure_epoch(base: PairEpoch, settings: PairSettings, *, is_active_active: bool) -> PairEpoch:
-    """Return ``base`` with new settings. An active/active pair leaves the arbiter to its old group, and joins the new."""
+    """Return ``base`` with new settings. An active/active pair leaves its arbiter to the old group."""
     old = base.settings or settings
     value = replace(base, settings=settings, fence=base.fence if settings.fence is old.fence else settings.fence)
     return replace(value, arbiter="", is_joining=True) if is_active_active and settings.group != old.group else value
@@ -438,7 +440,8 @@ def proposed_epochs(
     """
     values = {}
     for name in lock_order(records):
-        record, pair_request = records[name], request
+        record = records[name]
+        pair_request = request
         if request.verb in _RESYNC_VERBS:
             record = replace(record, state=record.visible_state)
         if name != addressed:
@@ -493,7 +496,8 @@ def _is_copy_interrupted(record: PairRecord) -> bool:
 
 
 def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
-    role, state = record.committed.role_at(request.serial), record.state
+    role = record.committed.role_at(request.serial)
+    state = record.state
     if request.verb is PairVerb.CREATE:
         return False
     if role is PairRole.SMPL:

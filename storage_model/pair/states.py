@@ -173,8 +173,12 @@ class Refusal(Enum):
         return self._template.format(peer=sites.peer)
 
 
-_COPY, _PAIR, _PSUS, _PSUE = PairState.COPY, PairState.PAIR, PairState.PSUS, PairState.PSUE
-_P, _S = PairRole.P_VOL, PairRole.S_VOL
+_COPY = PairState.COPY
+_PAIR = PairState.PAIR
+_PSUS = PairState.PSUS
+_PSUE = PairState.PSUE
+_P = PairRole.P_VOL
+_S = PairRole.S_VOL
 _SMPL = (PairRole.SMPL, PairState.SMPL)
 
 RoleState = tuple[PairRole, PairState]

@@ -155,7 +155,8 @@ class SessionLimits(Generic[T]):
         ``account`` is the authenticated CHAP user, or "" without CHAP. ``name`` is the normalised initiator name.
         """
         client = (address_group(host), account)
-        free, taken = self._limit - len(self._owners), self._count_by_client[client]
+        free = self._limit - len(self._owners)
+        taken = self._count_by_client[client]
         if not free:
             return f"the limit of {self._limit} sessions is reached"
         if self._count_by_name[client, name] >= self._limit_per_name:

@@ -7,7 +7,8 @@ from storage_model.options.address import address_group
 
 # Burst sizes (per address, total). A probe that connects every second is almost silenced after a minute or two,
 # but every host of a site that is starting up is still logged.
-PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS = (100, 200), (1000, 4000)
+PRE_LOGIN_LOG_BURSTS = (100, 200)
+SESSION_LOG_BURSTS = (1000, 4000)
 MAX_TRACKED_CLIENTS = 1024
 
 
@@ -32,7 +33,8 @@ class LogRateLimit:
             self._suppressed += 1
             return None
         self._tokens -= 1
-        suppressed, self._suppressed = self._suppressed, 0
+        suppressed = self._suppressed
+        self._suppressed = 0
         return suppressed
 
 
@@ -63,7 +65,8 @@ class ClientLogRateLimit:
         if client_limit.try_acquire(now) is None or self._global_limit.try_acquire(now) is None:
             self._suppressed += 1
             return None
-        suppressed, self._suppressed = self._suppressed, 0
+        suppressed = self._suppressed
+        self._suppressed = 0
         return suppressed
 
 

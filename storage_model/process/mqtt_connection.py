@@ -18,7 +18,8 @@ from storage_model.process.secret_files import check_private_key, read_secret
 
 _RETRY_SECONDS = 1.0
 _BROKER_TIMEOUT_SECONDS = 5.0
-_LOG_BURST_LINES, _LOG_LINES_PER_SECOND = 10, 1 / 300
+_LOG_BURST_LINES = 10
+_LOG_LINES_PER_SECOND = 1 / 300
 
 
 class MqttConnection:

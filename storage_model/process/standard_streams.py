@@ -63,7 +63,8 @@ class OutputQueue:
         if not self._queue:
             return b""
         self._in_flight = self._pop()
-        self._drops_reported, self._dropped = self._dropped, 0
+        self._drops_reported = self._dropped
+        self._dropped = 0
         note = (
             f"({self._drops_reported} lines dropped: {self._drop_reason})\n".encode() if self._drops_reported else b""
         )
@@ -129,7 +130,8 @@ class NonBlockingStream(io.RawIOBase):
             with self._changed:
                 while not (lines := self._queue.begin_write()):
                     self._changed.wait()
-            written, error = 0, None
+            written = 0
+            error = None
             while written < len(lines) and error is None:
                 try:
                     written += os.write(self._descriptor, lines[written:])

@@ -66,7 +66,8 @@ def decode_regions(frame: Frame, size_bytes: int) -> list[int]:
     """Return the regions that a request selects in a volume of ``size_bytes``. Raises RemoteProtocolError."""
     if len(frame.payload) != _MASK_BYTES or frame.offset_bytes % (SPAN_REGIONS * REGION_BYTES):
         raise RemoteProtocolError(f"DIGEST at offset {frame.offset_bytes} does not select regions of a span", 0)
-    first, mask = frame.offset_bytes // REGION_BYTES, int.from_bytes(frame.payload, "big")
+    first = frame.offset_bytes // REGION_BYTES
+    mask = int.from_bytes(frame.payload, "big")
     regions = [first + number for number in range(SPAN_REGIONS) if mask >> number & 1]
     if not regions or regions[-1] * REGION_BYTES >= size_bytes:
         raise RemoteProtocolError(f"DIGEST at offset {frame.offset_bytes} is empty or beyond the end of the volume", 0)

@@ -67,7 +67,9 @@ class ForwardedCommand:
         Both arrays evaluate this, so that a write has ``WriteFlag.FORWARDED`` only while the sender expects it. A long
         UNMAP or WRITE SAME takes several round trips anyway, and should not lock its range exclusively.
         """
-        cdb, data, code = self.cdb, self.data_out, self.cdb[0]
+        cdb = self.cdb
+        data = self.data_out
+        code = self.cdb[0]
         if code in (OperationCode.COMPARE_AND_WRITE, OperationCode.ORWRITE_16, OperationCode.WRITE_ATOMIC_16):
             _, lba, count = decode_block_cdb(cdb)
             transfer_bytes = count * block_length * (2 if code == OperationCode.COMPARE_AND_WRITE else 1)
@@ -75,7 +77,8 @@ class ForwardedCommand:
             flags, lba, count = decode_block_cdb(cdb)
             transfer_bytes = 0 if code == OperationCode.WRITE_SAME_16 and flags & NDOB else block_length
         elif code == OperationCode.UNMAP and int.from_bytes(cdb[7:9], "big") == len(data) == _UNMAP_OF_ONE_RANGE.size:
-            (lba, count), transfer_bytes = _UNMAP_OF_ONE_RANGE.unpack(data), len(data)
+            lba, count = _UNMAP_OF_ONE_RANGE.unpack(data)
+            transfer_bytes = len(data)
         else:
             return None
         if not count or (self.is_repeatable and count * block_length > UNMAP_PIECE_BYTES):
@@ -152,7 +155,8 @@ class ForwardedBatch(NamedTuple):
     @classmethod
     def decode(cls, payload: Buffer, count: int) -> "ForwardedBatch":
         """Decode a FORWARD_WRITES payload with ``count`` writes. Raises RemoteProtocolError."""
-        view, position = memoryview(payload), _BATCH.size + count * _WRITE.size
+        view = memoryview(payload)
+        position = _BATCH.size + count * _WRITE.size
         if not 0 < count <= MAX_WRITES_PER_FRAME or position > len(view):
             raise RemoteProtocolError(
                 f"FORWARD_WRITES of {count} writes with a payload of {len(view)} bytes is malformed: expected 1 to"

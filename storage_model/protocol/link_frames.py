@@ -403,7 +403,8 @@ class _LargeFrame:
 
     def advance(self, count: int) -> None:
         """Account for ``count`` more payload bytes, updating the CRC while they are still in the CPU cache."""
-        start, self.filled = self.filled, self.filled + count
+        start = self.filled
+        self.filled = self.filled + count
         self.crc = checksum.crc32c(self.payload[start : self.filled], self.crc)
 
     def finish(self) -> Frame:
@@ -440,7 +441,9 @@ class FrameStream:
 
         Raises RemoteProtocolError for an invalid frame.
         """
-        view, position, end = memoryview(data), 0, len(data)
+        view = memoryview(data)
+        position = 0
+        end = len(data)
         while position < end or self._large is not None:
             if (large := self._large) is not None:
                 position += large.feed(view[position:]) if position < end else 0
@@ -547,7 +550,9 @@ def encode_writes(writes: Writes) -> bytes:
 
 def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:
     """Return (byte offset, data) of each write in a WRITES frame. Raises RemoteProtocolError."""
-    payload, count, writes = memoryview(frame.payload), frame.write_count, []
+    payload = memoryview(frame.payload)
+    count = frame.write_count
+    writes = []
     start = count * _EXTENT.size
     if count > MAX_WRITES_PER_FRAME:
         raise RemoteProtocolError(f"WRITES of {count} extents, at most {MAX_WRITES_PER_FRAME} are allowed", 0)
@@ -611,7 +616,9 @@ def encode_parts(*parts: bytes) -> bytes:
 
 def decode_parts(payload: Buffer, count: int | None) -> list[bytes]:
     """Split a payload into exactly ``count`` length-prefixed parts, or all if None. Raises RemoteProtocolError."""
-    data, parts, start = bytes(payload), list[bytes](), 0
+    data = bytes(payload)
+    parts: list[bytes] = []
+    start = 0
     while start < len(data) if count is None else len(parts) < count:
         length = int.from_bytes(data[start : start + 4], "big")
         parts.append(data[start + 4 : start + 4 + length])

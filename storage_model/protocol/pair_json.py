@@ -160,7 +160,8 @@ def sides_needing_force(status: PairStatus) -> set[str]:
 
     A replica needs force if it is inconsistent, if its disk failed, or if it alone was rolled back.
     """
-    flags, own = status.flags, status.own_side
+    flags = status.flags
+    own = status.own_side
     sides = {side for flag, side in INCONSISTENT_SIDES.items() if flag & flags}
     back = flags & (StatusFlag.ROLLED_BACK | StatusFlag.PEER_ROLLED_BACK)
     if flags & StatusFlag.DISK_FAILED or back == StatusFlag.ROLLED_BACK:

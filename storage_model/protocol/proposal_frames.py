@@ -45,7 +45,8 @@ class Proposal:
                 " pairs with one bitmap each",
                 0,
             )
-        values, previous = {name: epochs[name][0] for name in names}, {name: epochs[name][1] for name in names}
+        values = {name: epochs[name][0] for name in names}
+        previous = {name: epochs[name][1] for name in names}
         return cls(values, previous, dict(zip(names, bitmaps, strict=True)))
 
 

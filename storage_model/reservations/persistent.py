@@ -21,9 +21,12 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 MAXIMUM_REGISTRATIONS = 1024
 """Registration limit per LU. Further ones fail with INSUFFICIENT REGISTRATION RESOURCES (SPC-4 5.13.7)."""
 
-_SERVICE_ACTION_BYTE, _SCOPE_AND_TYPE_BYTE = 1, 2  # of the CDB
+# of the CDB
+_SERVICE_ACTION_BYTE = 1
+_SCOPE_AND_TYPE_BYTE = 2
 _ACTION_KEY_BYTE = 8  # of the parameter list
-_SPEC_I_PT_BYTE, _SPEC_I_PT_BIT = 20, 3
+_SPEC_I_PT_BYTE = 20
+_SPEC_I_PT_BIT = 3
 _TRANSPORT_ID_BYTE = {True: 24, False: 28}  # True: the parameter list of REGISTER AND MOVE
 
 

@@ -31,8 +31,11 @@ IsidLookup: TypeAlias = Callable[[TransportId], Collection[bytes]]
 """A function that returns the ISIDs of the known ports of an initiator device (SPC-4 7.6.4.6)."""
 
 _Action = PrOutAction
-_FLAGS_BYTE, _MOVE_FLAGS_BYTE = 20, 17
-_TARGET_PORT_BYTE, _MOVE_TRANSPORT_ID_BYTE, _FIRST_TRANSPORT_ID_BYTE = 18, 24, 28
+_FLAGS_BYTE = 20
+_MOVE_FLAGS_BYTE = 17
+_TARGET_PORT_BYTE = 18
+_MOVE_TRANSPORT_ID_BYTE = 24
+_FIRST_TRANSPORT_ID_BYTE = 28
 
 
 class Scsi2Action(IntEnum):
@@ -87,7 +90,8 @@ class PrOutRequest(Stored, frozen=True):
         """
         if isinstance(self.service_action, Scsi2Action):
             return self._apply_scsi2, 0
-        data, length = self.parameter_list, len(self.parameter_list)
+        data = self.parameter_list
+        length = len(self.parameter_list)
         if length > MAXIMUM_LIST_LENGTH:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
         if self.service_action is _Action.REGISTER_AND_MOVE:
@@ -109,8 +113,10 @@ class PrOutRequest(Stored, frozen=True):
     def _apply_basic(
         self, isids: IsidLookup, parameters: BasicParameters, state: PersistentReservation
     ) -> ReservationChange | None:
-        nexus, action = self.requester, self.service_action
-        scope, type_code = self.scope_and_type >> 4, self.scope_and_type & 0x0F
+        nexus = self.requester
+        action = self.service_action
+        scope = self.scope_and_type >> 4
+        type_code = self.scope_and_type & 0x0F
         if action in (_Action.REGISTER, _Action.REGISTER_AND_IGNORE_EXISTING_KEY):
             ports = self.target_ports if parameters.all_tg_pt else None
             return state.register(

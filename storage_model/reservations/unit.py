@@ -119,7 +119,8 @@ class Reservation:
     def apply(self, persistent: PersistentReservation, in_doubt: PersistentReservation | None = None) -> None:
         """Set the committed and the in-doubt persistent state, after PERSISTENT RESERVE OUT or a restart."""
         assert self.holder is None or not persistent.registrations, "a SCSI-2 reservation excludes registrations"
-        self.persistent, self.in_doubt = persistent, in_doubt
+        self.persistent = persistent
+        self.in_doubt = in_doubt
         self._set_holder(self.holder)
 
     def _set_holder(self, nexus: ITNexus | None) -> None:

@@ -72,7 +72,8 @@ def decode_binary(text: str) -> bytes:
     Raises ``ValueError`` for malformed, empty or oversized values. The length is checked before decoding; a missing
     check caused a buffer overflow in the Linux target (CVE-2018-14633).
     """
-    prefix, digits = text[:2], text[2:]
+    prefix = text[:2]
+    digits = text[2:]
     if prefix in ("0x", "0X"):
         if not 0 < len(digits) <= 2 * MAX_BINARY_BYTES or len(digits) % 2:
             raise ValueError(f"expected an even number of hexadecimal digits, 2 to {2 * MAX_BINARY_BYTES}")

@@ -14,7 +14,9 @@ from storage_model.standards.iscsi_layout import LAYOUTS
 from storage_model.volume import Buffer
 
 _IMMEDIATE = 0x40
-_FIRST, _SECOND = 0x80, 0x40  # of byte 1: F or T bit, C bit
+# of byte 1: F or T bit, C bit
+_FIRST = 0x80
+_SECOND = 0x40
 _LOGIN_REQUEST = Struct(">BBBBI6sHIH2xII16x")
 _LOGIN_RESPONSE = Struct(">BBBBI6sHI4xIIIH10x")
 _TEXT_REQUEST = Struct(">BB2xI8sIIII16x")
@@ -37,7 +39,8 @@ class LayoutPdu(FrozenStruct, frozen=True):
     @classmethod
     def decode(cls, bhs: bytes, ahs: bytes, data: Buffer) -> Self:
         values = LAYOUTS[cls.opcode].parse(bhs)
-        values["ahs"], values["data"] = ahs, data
+        values["ahs"] = ahs
+        values["data"] = data
         return cls(**{name: values[name] for name in cls.__struct_fields__})
 
 

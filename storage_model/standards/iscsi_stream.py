@@ -123,7 +123,8 @@ class PduStream:
             ):
                 return pdus
             data = bytes(data)
-        position, end = 0, len(data)
+        position = 0
+        end = len(data)
         if self._segment is not None:
             position = self._fill_segment(memoryview(data), pdus)
         elif self._head:
@@ -202,7 +203,8 @@ class PduStream:
         if end < segment_start:
             self._head += data[start:]
             return 0
-        bhs, ahs = data[start : start + BHS_LENGTH], b""
+        bhs = data[start : start + BHS_LENGTH]
+        ahs = b""
         if segment_start - start > BHS_LENGTH:
             ahs = self._check_header(bhs, data[start + BHS_LENGTH : segment_start])
         length, tail_length = self._segment_lengths(bhs)
@@ -257,7 +259,8 @@ class PduStream:
         return position + take
 
     def _begin_segment(self, bhs: bytes, ahs: bytes, length: int, tail_length: int) -> None:
-        self._bhs, self._ahs = bhs, ahs
+        self._bhs = bhs
+        self._ahs = ahs
         place = self.find_buffer(bhs, length) if self.find_buffer is not None else None
         self._segment = memoryview(bytearray(length)) if place is None else place
         self._filled = 0
@@ -266,7 +269,8 @@ class PduStream:
 
     def _fill_segment(self, view: memoryview, pdus: list[RawPdu]) -> int:
         """Continue the data segment, its padding and its digest. Return the number of bytes consumed from ``view``."""
-        segment, filled = self._segment, self._filled
+        segment = self._segment
+        filled = self._filled
         assert segment is not None
         take = min(len(segment) - filled, len(view))
         segment[filled : filled + take] = view[:take]

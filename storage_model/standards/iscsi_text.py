@@ -13,7 +13,8 @@ REJECT = "Reject"
 NOT_UNDERSTOOD = "NotUnderstood"
 IRRELEVANT = "Irrelevant"
 """Never sent by pairvol, even in discovery sessions, because some initiators (uiscsi) parse it as a value."""
-YES, NO = "Yes", "No"
+YES = "Yes"
+NO = "No"
 RESERVED_VALUES = (REJECT, NOT_UNDERSTOOD, IRRELEVANT)
 
 MAX_KEY_LENGTH = 63  # §6.1
@@ -33,13 +34,11 @@ class NegotiationRule(Enum):
 
 
 # Cached, because an enum member lookup is slower than the comparison that uses it, and a login has twenty keys.
-_LIST, _MINIMUM, _AND, _OR, _OBSOLETE = (
-    NegotiationRule.LIST,
-    NegotiationRule.MINIMUM,
-    NegotiationRule.AND,
-    NegotiationRule.OR,
-    NegotiationRule.OBSOLETE,
-)
+_LIST = NegotiationRule.LIST
+_MINIMUM = NegotiationRule.MINIMUM
+_AND = NegotiationRule.AND
+_OR = NegotiationRule.OR
+_OBSOLETE = NegotiationRule.OBSOLETE
 
 
 class Use(Flag):
@@ -49,7 +48,8 @@ class Use(Flag):
     FULL_FEATURE = auto()
 
 
-_LOGIN, _BOTH = Use.LOGIN, Use.LOGIN | Use.FULL_FEATURE
+_LOGIN = Use.LOGIN
+_BOTH = Use.LOGIN | Use.FULL_FEATURE
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,10 @@ _MAGIC: Final = 0x1A2B3C4D
 _IPV4: Final = Struct(">BBHHHBBH4s4s")
 _IPV6: Final = Struct(">IHBB16s16s")
 _TCP: Final = Struct(">HHIIBBHHH")
-_SYN, _ACK, _PUSH, _FIN = 0x02, 0x10, 0x08, 0x01
+_SYN = 0x02
+_ACK = 0x10
+_PUSH = 0x08
+_FIN = 0x01
 _SEGMENT_BYTES: Final = 32 << 10
 
 
@@ -56,7 +59,8 @@ class TcpConversation:
 
     def data(self, data: Buffer, *, by_server: bool) -> Iterator[bytes]:
         """Yield the packets that carry ``data`` in one direction."""
-        side, whole = int(by_server), memoryview(data)
+        side = int(by_server)
+        whole = memoryview(data)
         for start in range(0, len(whole), _SEGMENT_BYTES):
             part = whole[start : start + _SEGMENT_BYTES]
             yield self._packet(side, _ACK | _PUSH, bytes(part))
@@ -67,7 +71,8 @@ class TcpConversation:
         return self._packet(int(by_server), _ACK | _FIN)
 
     def _packet(self, side: int, flags: int, data: bytes = b"") -> bytes:
-        (source, source_port), (target, target_port) = self._endpoints[side], self._endpoints[1 - side]
+        source, source_port = self._endpoints[side]
+        target, target_port = self._endpoints[1 - side]
         acknowledged = self._next_seq[1 - side] if flags & _ACK else 0
         tcp = (
             _TCP.pack(source_port, target_port, self._next_seq[side], acknowledged, 5 << 4, flags, 0xFFFF, 0, 0) + data

@@ -131,7 +131,8 @@ class CopyRequest:
 
 def encode_copy_request(request: CopyRequest) -> bytes:
     """Encode the parameter list of EXTENDED COPY(LID1)."""
-    cscds, segments = b"".join(map(_encode_cscd, request.cscds)), b"".join(map(_encode_segment, request.segments))
+    cscds = b"".join(map(_encode_cscd, request.cscds))
+    segments = b"".join(map(_encode_segment, request.segments))
     header = _HEADER.build(
         {
             "list_identifier": request.list_identifier,

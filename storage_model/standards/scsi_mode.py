@@ -61,7 +61,8 @@ class ModePageLayout:
 
 def _layout(page: ModePage, default: str, length: int, *changeable: tuple[int, int]) -> ModePageLayout:
     """Build a page layout. ``default`` is hexadecimal and is padded with zeros. PS is 0: pages cannot be saved."""
-    code, subpage = page & 0xFF, page >> 8
+    code = page & 0xFF
+    subpage = page >> 8
     if subpage:
         header = bytes((SUBPAGE_FORMAT | code, subpage)) + (length - 4).to_bytes(2, "big")
     else:

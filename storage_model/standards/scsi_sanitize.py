@@ -61,7 +61,8 @@ class Overwrite:
 
 def parse_overwrite(data: bytes, block_length: int) -> Overwrite:
     """Parse the OVERWRITE parameter list, which must exceed 4 bytes (SBC-3 5.24.2.2). Raises ``CheckCondition``."""
-    flags, pattern_length = data[0], data[2] << 8 | data[3]
+    flags = data[0]
+    pattern_length = data[2] << 8 | data[3]
     if flags & _TEST:
         raise _invalid_parameter(0, 6)
     if not flags & _OVERWRITE_COUNT:
@@ -91,7 +92,8 @@ _LONG_HEADER = c.Struct(
     "protection" / c.Int8ub, "flags" / c.Int8ub, c.Padding(1), "interval" / c.Int8ub, "defect_list_length" / c.Int32ub
 )
 _INITIALIZATION_PATTERN = c.Struct("flags" / c.Int8ub, "type" / c.Int8ub, "length" / c.Int16ub)
-_DEFAULT_PATTERN, _REPEATED_PATTERN = 0x00, 0x01
+_DEFAULT_PATTERN = 0x00
+_REPEATED_PATTERN = 0x01
 
 
 @dataclass(frozen=True, slots=True)

@@ -107,8 +107,11 @@ class Sense(str):
     def __new__(cls, raw: bytes) -> "Sense":
         data = decode_sense(raw)
         sense = super().__new__(cls, f"{data.sense_key:X}/{data.asc:02X}/{data.ascq:02X}")
-        sense.raw, sense.information = bytes(raw), data.information
-        sense.key, sense.asc, sense.ascq = data.sense_key, data.asc, data.ascq
+        sense.raw = bytes(raw)
+        sense.information = data.information
+        sense.key = data.sense_key
+        sense.asc = data.asc
+        sense.ascq = data.ascq
         return sense
 
     def __getnewargs__(self) -> tuple[bytes]:  # type: ignore[override]  # copy and pickle pass this to __new__
@@ -213,7 +216,8 @@ def _decode_fixed(data: bytes) -> SenseData:
     code, key, information, length, command_specific, asc_ascq, specific, pointer = fields
     segment = None
     if key & 0x0F == SenseKey.COPY_ABORTED:
-        source, destination = command_specific >> 24, command_specific >> 16 & 0xFF
+        source = command_specific >> 24
+        destination = command_specific >> 16 & 0xFF
         area = bytes(data[: 8 + length])[source or destination or len(data) :]
         segment = SegmentError(command_specific & 0xFFFF, bool(destination), area[0] if area else None, area[1:])
     return SenseData(
@@ -260,7 +264,8 @@ def _decode_descriptor(data: bytes) -> SenseData:
     segment: SegmentError | None = None
     rest = bytes(data[8 : 8 + additional_length])
     while len(rest) >= 2:
-        descriptor, rest = rest[: 2 + rest[1]], rest[2 + rest[1] :]
+        descriptor = rest[: 2 + rest[1]]
+        rest = rest[2 + rest[1] :]
         if descriptor[0] == _INFORMATION_DESCRIPTOR and len(descriptor) == _DESCRIPTOR_INFORMATION.size:
             _, _, valid, value = _DESCRIPTOR_INFORMATION.unpack(descriptor)
             information = value if valid & 0x80 else None

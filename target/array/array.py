@@ -98,7 +98,8 @@ class Array:
         identities = self.server.lun_identities
         self._lun_identity_store = LunIdentityStore(storage.metadata, identities) if storage.is_durable else None
         access = AccessControl(random_bytes=os.urandom)
-        access.rules, access.discovery = secrets.access_rules, secrets.discovery_rule
+        access.rules = secrets.access_rules
+        access.discovery = secrets.discovery_rule
         target = TargetDescription(config.iqn, login=config.login)
         self.portal: IscsiPortal = IscsiPortal(
             target,
@@ -123,7 +124,9 @@ class Array:
         cls, config: ArrayConfig, faults: FaultInjector | None = None, checks: CheckResults | None = None
     ) -> Array:
         """Return an array on the state directory and the files of ``config``. Raises UserError."""
-        secrets, witness = load_secrets(config), load_configured_witness(config)  # before any file is created
+        # before any file is created
+        secrets = load_secrets(config)
+        witness = load_configured_witness(config)
         storage = Storage.open(config)
         try:
             return cls(config, storage, secrets, witness, faults, checks)
@@ -180,7 +183,8 @@ class Array:
     def report(self, nexus: ITNexus) -> ArrayReport:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         config = replace(self.config, volumes=(*self.config.volumes, *self.volumes.offline.volumes))
-        evaluate, get_used = self._health.evaluate, self.volumes.get_used_bytes
+        evaluate = self._health.evaluate
+        get_used = self.volumes.get_used_bytes
         return build_array_report(
             config, self._started_at, self.server, self.portal, evaluate, get_used, nexus, self.peer
         )

@@ -91,7 +91,8 @@ async def open_backend(
         return Backend(export, export.volume_id)
     if config.file is None:
         assert config.size_bytes is not None, "the parser requires a size for an in-memory volume"
-        memory, key = MemoryVolume(config.size_bytes, config.block_length), MemoryKey() if config.encrypted else None
+        memory = MemoryVolume(config.size_bytes, config.block_length)
+        key = MemoryKey() if config.encrypted else None
         return Backend(memory, generate_volume_id(), is_persistent=False, key=key)
     path = base_directory(array) / config.file
     backend = await access_store(
@@ -148,7 +149,8 @@ async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:
             await export.close()
         return export.size_bytes
     assert config.file is not None
-    path, options = base_directory(array) / config.file, {"read_only": config.write_protected, "thin": True}
+    path = base_directory(array) / config.file
+    options = {"read_only": config.write_protected, "thin": True}
     return (await access_store(path, partial(probe_file, path, None, config.block_length, **options, is_served=True)))[
         1
     ]

@@ -40,7 +40,8 @@ class _EmulatedIdentity(UnitIdentity):
         return self.inquiry or own
 
     def present_vpd(self, page_code: int, own: bytes | None) -> bytes | None:
-        body, listed = self.vpd.get(page_code), self.vpd[VpdPage.SUPPORTED_PAGES]
+        body = self.vpd.get(page_code)
+        listed = self.vpd[VpdPage.SUPPORTED_PAGES]
         if body is None or not listed:
             return own if page_code in listed else None
         if own and page_code == VpdPage.BLOCK_LIMITS:  # the LU's limits, at the length of the disk's page
@@ -135,8 +136,10 @@ def list_missing_features(profile: DeviceProfile, lu: LogicalUnit) -> list[str]:
     def has(data: bytes, byte: int, mask: int) -> bool:
         return byte < len(data) and bool(data[byte] & mask)
 
-    mode, limits = profile.mode.pages if profile.mode else {}, lu.limits
-    control, extended = mode.get(ModePage.CONTROL, b""), profile.vpd.get(VpdPage.EXTENDED_INQUIRY, b"")
+    mode = profile.mode.pages if profile.mode else {}
+    limits = lu.limits
+    control = mode.get(ModePage.CONTROL, b"")
+    extended = profile.vpd.get(VpdPage.EXTENDED_INQUIRY, b"")
     provisioning = profile.vpd.get(VpdPage.LOGICAL_BLOCK_PROVISIONING, b"")
     # A fully provisioned disk that lists UNMAP rejects it too.
     works = {key for key, row in _STANDARD_ROWS.items() if is_supported(row, lu) or key[0] == OperationCode.UNMAP}

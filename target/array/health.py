@@ -164,7 +164,8 @@ class History:
 
     def assess_disk(self, name: str) -> DiskState:
         """Return OK, SLOW or STALLED for the volume ``name``."""
-        bits, latest = self._blocked.get(name, 0), (1 << STALLED_DISK_SAMPLES) - 1
+        bits = self._blocked.get(name, 0)
+        latest = (1 << STALLED_DISK_SAMPLES) - 1
         if bits & latest == latest:
             return DiskState.STALLED
         return DiskState.SLOW if bits.bit_count() >= SLOW_DISK_SAMPLES else DiskState.OK
@@ -242,7 +243,8 @@ class HealthMonitor:
     async def stop(self) -> None:
         """Stop sampling, and log a warning if hosts lose a volume because the array stops."""
         if self._is_running:
-            self._is_running, health = False, self.evaluate()
+            health = self.evaluate()
+            self._is_running = False
             for finding in health.findings:
                 if finding.kind is Kind.ONLY_REPLICA and finding.site == health.sites[0].name:
                     log.warning(
@@ -313,7 +315,8 @@ class HealthMonitor:
             peer = self._remote.peer
             state = self._volumes.config, peer and self._observe_pairs(peer)
             if blocked or state != last_state:
-                last_state, self._changed_at = state, time.monotonic()
+                last_state = state
+                self._changed_at = time.monotonic()
             if self.is_due(number):
                 self.publish()
                 self._history.expire()
@@ -348,22 +351,27 @@ class HealthMonitor:
             with suppress(OSError, StoreUnresponsive):
                 path = Path(self._volumes.config.state_dir)
                 state_dirs[(await access_store(path, path.stat)).st_dev] = path
-        stores, side_files = self._volumes.group_files_by_disk(), dict[int, list[tuple[str, Path]]]()
+        stores = self._volumes.group_files_by_disk()
+        side_files: dict[int, list[tuple[str, Path]]] = {}
         for name, each in self._volumes.list_side_files().items():
             if each.device is not None:
                 side_files.setdefault(each.device, []).append((name, each.directory))
         found: list[FileSystemFacts] = []
         for disk in {**state_dirs, **stores, **side_files}:
             files = [store.path for store in stores.get(disk, {}).values() if not store.is_device]
-            state_dir, directories = state_dirs.get(disk), side_files.get(disk, [])
+            state_dir = state_dirs.get(disk)
+            directories = side_files.get(disk, [])
             if paths := [*files, *(path for _, path in directories), *filter(None, [state_dir])]:
                 with suppress(StoreUnresponsive):
                     found += await access_store(paths[0], partial(measure_file_systems, state_dir, files, directories))
         return tuple(found)
 
     def _gather(self, peer_facts: SiteFacts | None) -> SiteFacts:
-        served, now = self._volumes, time.time()
-        config, offline, peer = served.config, served.offline, self._remote.peer
+        served = self._volumes
+        now = time.time()
+        config = served.config
+        offline = served.offline
+        peer = self._remote.peer
         records = served.snapshots.list_records()
         with_snapshots = {each.volume for each in records if each.is_usable and not each.kind.is_temporary}
         volumes = [
@@ -395,15 +403,20 @@ class HealthMonitor:
     def _observe_volume(
         self, config: VolumeConfig, unit: LogicalUnit, offline: OfflineCause | None, now: float, has_snapshots: bool
     ) -> VolumeFacts:
-        name, volume = config.name, self._volumes.get(config.name)
+        name = config.name
+        volume = self._volumes.get(config.name)
         store, control = (None, None) if volume is None else (volume.store, volume.control)
         if offline is not None:
-            service, cause, cause_kind = Service.OFFLINE, str(offline.error), offline.kind
+            service = Service.OFFLINE
+            cause = str(offline.error)
+            cause_kind = offline.kind
         elif unit.is_restoring:
-            service, cause = Service.REFUSED, "the restore of a snapshot has not finished"
+            service = Service.REFUSED
+            cause = "the restore of a snapshot has not finished"
             cause_kind = CauseKind.RESTORE
         else:
-            (service, cause), cause_kind = self._find_service(unit, control), CauseKind.OTHER
+            service, cause = self._find_service(unit, control)
+            cause_kind = CauseKind.OTHER
         disk = self._history.assess_disk(name)
         if control is not None and (control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled):
             disk = DiskState.STALLED

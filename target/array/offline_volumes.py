@@ -128,7 +128,8 @@ async def fence_offline_pairs(metadata: MetadataStore, pairs: Collection[str]) -
     """
     fenced = {}
     for name in pairs:
-        record, parameters = metadata.load_pair(name), metadata.load_known_pairs(name)[name].parameters
+        record = metadata.load_pair(name)
+        parameters = metadata.load_known_pairs(name)[name].parameters
         metadata.save_pair_parameters(name, parameters, record.rolled_back)  # each later save needs them
         if is_failover_ready(record):
             fenced[name] = fence_record(record, parameters.peer_serial)
@@ -145,7 +146,8 @@ def make_placeholders(storage: Storage, offline: OfflineSet) -> Iterable[Logical
 
 
 def _make_unit(metadata: MetadataStore, volume: VolumeConfig, name: str) -> LogicalUnit:
-    record, parameters = metadata.load_pair(name), metadata.load_known_pairs(name)[name].parameters
+    record = metadata.load_pair(name)
+    parameters = metadata.load_known_pairs(name)[name].parameters
     unit = LogicalUnit(
         volume.lun,
         AbsentVolume(parameters.size_bytes, parameters.block_length),

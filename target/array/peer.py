@@ -99,7 +99,8 @@ class Peer:
         self.rpc: RpcConnection | None = None
         """The channel for management commands; None while the link is down."""
         self._rpc_handler = rpc_handler
-        self._on_rpc_opened, self._on_rolled_back = on_rpc_opened, on_rolled_back
+        self._on_rpc_opened = on_rpc_opened
+        self._on_rolled_back = on_rolled_back
         self.controls: dict[str, PairControl] = {}
         self._by_ldev: dict[int, PairControl] = {}
         self._config = config
@@ -140,7 +141,11 @@ class Peer:
         self._self_fencing = SelfFencing(
             store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep, self._registers.read
         )
-        self._failover = FailoverMonitor(
+        self._failover = self._create_failover_monitor()
+
+    def _create_failover_monitor(self) -> FailoverMonitor:
+        store = self._store
+        return FailoverMonitor(
             self.controls,
             self.link,
             self._registers,
@@ -519,7 +524,8 @@ class Peer:
 
     def _on_pairs_advertised(self, pairs: Mapping[str, AdvertisedPair], changed: Collection[str]) -> None:
         """Handle a PAIRS frame. A pair that is not among the ``changed`` ones stays connected, but may differ now."""
-        before, self._peer_pairs = self._peer_pairs or {}, pairs
+        before = self._peer_pairs or {}
+        self._peer_pairs = pairs
         self._barrier.run_first(self._restart_handshakes(changed))
         for name, control in self.controls.items():
             if name in changed or name not in pairs or pairs[name] == before.get(name):

@@ -13,7 +13,8 @@ class PeerRelease:
     """The release of the peer with the serial number ``serial``. ``latest`` is None before the first contact."""
 
     def __init__(self, store: MetadataStore, serial: str) -> None:
-        self._store, self._serial = store, serial
+        self._store = store
+        self._serial = serial
         self.latest = self._stored = store.load_peer_release(serial)
         self._saving = RunningTasks()
 

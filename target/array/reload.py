@@ -207,13 +207,15 @@ class Reloader:
         is_reload: bool = False,
     ) -> list[str]:
         async with self._lock:
-            before, digests = self.config, self._array.secrets.digests
+            before = self.config
+            digests = self._array.secrets.digests
             was_offline = self._array.volumes.offline.volume_names
             try:
                 sources = await self._threads.run(partial(change, self.sources))
                 await self._replace_sources(sources, prepare, undo, should_retry_ceph=is_reload)
             except (UserError, VolumeError, OSError) as error:
-                cause, context = UserError.of(error), "configuration not reloaded (the old one remains in effect)"
+                cause = UserError.of(error)
+                context = "configuration not reloaded (the old one remains in effect)"
                 raise cause.within(context) if is_reload else cause from None
             except Exception as error:  # a bug in the reload must not stop the array
                 log.debug("reload", exc_info=error)
@@ -287,7 +289,9 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
 
     Raises UserError if any other setting has changed, and UserError or VolumeError if a change cannot be applied.
     """
-    old, volumes, old_rules = array.config, array.volumes, array.portal.access.rules
+    old = array.config
+    volumes = array.volumes
+    old_rules = array.portal.access.rules
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
     config = await keep_equivalent_paths(old, config)
     volumes.exports.check_luns_free(config.volumes)
@@ -319,9 +323,11 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
 
 def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> None:
     """Apply the access rules, copy rates and portal group settings of the configuration in effect."""
-    config, portal = array.config, array.portal
+    config = array.config
+    portal = array.portal
     array.history.site = config.site_name
-    portal.access.rules, portal.access.discovery = array.secrets.access_rules, array.secrets.discovery_rule
+    portal.access.rules = array.secrets.access_rules
+    portal.access.discovery = array.secrets.discovery_rule
     portal.recheck_access(retained_luns)
     array.server.set_access_states(access_state_changes(old, config))
     array.volumes.copy_throttle.bytes_per_second = config.copy_rate
@@ -339,7 +345,9 @@ async def _change_pairs(array: Array, new: ArrayConfig, pairs: PairChanges, size
     added pairs. The logical units of these pairs accept no commands during these steps, so hosts retry. Growth alone
     does not interrupt a pair. On failure, restores the old pairs and raises UserError or VolumeError.
     """
-    old, volumes, peer = array.config, array.volumes, array.peer
+    old = array.config
+    volumes = array.volumes
+    peer = array.peer
     changed_pairs = (*pairs.removed, *pairs.added)
     changed = [volumes[name] for name in dict.fromkeys(pair.volume for pair in changed_pairs)]
     retired: list[PairControl] = []
@@ -490,7 +498,8 @@ async def _load_changed_witness(old: ArrayConfig, new: ArrayConfig, changed: Col
 async def _changing_link(
     array: Array, config: ArrayConfig, tls: LinkTls | None, changed: Collection[str]
 ) -> AsyncIterator[None]:
-    old, new = array.config.remote_copy, config.remote_copy
+    old = array.config.remote_copy
+    new = config.remote_copy
     if new is None:
         yield
         await array.remote.remove_peer()

@@ -80,8 +80,11 @@ class RemoteSites:
         from target.array.shared_target import SharedTarget
 
         ports = self._server.port_groups, self._server.peer_port_groups
-        sites, metadata = self._server.sites, self._metadata
-        sites.peer_serial, sites.peer_site = config.peer_serial, config.peer_site  # a reload sets them only at its end
+        sites = self._server.sites
+        metadata = self._metadata
+        # a reload sets them only at its end
+        sites.peer_serial = config.peer_serial
+        sites.peer_site = config.peer_site
         target = SharedTarget(lambda: self._volumes.config, self._server.peer_portals)
         self.peer = Peer(
             sites,
@@ -120,7 +123,8 @@ class RemoteSites:
 
     async def remove_peer(self) -> None:
         """Close the link and the witness client, if the array has a peer. It must have no pairs."""
-        peer, self.peer = self.peer, None
+        peer = self.peer
+        self.peer = None
         if peer is not None:
             await peer.stop()
             self.witness.replace(NoWitness(), frozenset())
@@ -130,7 +134,8 @@ class RemoteSites:
     def set_witness(self, client: WitnessClient, config: WitnessConfig | None) -> None:
         """Send all further witness requests to ``client``, which was loaded from ``config``."""
         assert self.peer is not None
-        before, endpoints = self.witness.endpoints, frozenset(() if config is None else config.urls)
+        before = self.witness.endpoints
+        endpoints = frozenset(() if config is None else config.urls)
         self.witness.replace(client, endpoints)
         if endpoints != before:
             self.peer.set_witness_endpoints(endpoints)

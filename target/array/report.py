@@ -96,7 +96,8 @@ def enable_statistics(unit: LogicalUnit) -> IoStatistics:
 def _build_unit_report(
     unit: LogicalUnit, name: str, location: str, faults: FaultInjector, get_used_bytes: Callable[[str], int | None]
 ) -> UnitReport:
-    statistics, reservation = enable_statistics(unit), unit.reservation
+    statistics = enable_statistics(unit)
+    reservation = unit.reservation
     reserved = str(reservation.persistent) if reservation.persistent.is_in_use else ""
     if reservation.holder is not None:
         reserved = f"RESERVE by {reservation.holder.initiator_name}"

@@ -167,7 +167,8 @@ class ServedPair:
         self, metadata: MetadataStore, identity: PairIdentity, backend: Backend, volume: VolumeConfig
     ) -> PairRecord:
         """Return the pair's record. It marks the replica as rolled back if store and record do not belong together."""
-        name, serial = identity.name, identity.serial
+        name = identity.name
+        serial = identity.serial
         record = _reset_if_other_volume(metadata.load_pair(name), serial, identity.volume_id)
         stored = metadata.load_known_pairs(name).get(name)
         is_replaced = stored is not None and stored.parameters.volume not in ("", backend.persistent_id)
@@ -210,7 +211,8 @@ class ServedPair:
 
         ``was_served`` is True if hosts could use the volume before the array had a peer.
         """
-        contact, replica = self.peer.first_contact, self.control.replica
+        contact = self.peer.first_contact
+        replica = self.control.replica
         hold = contact.hold
         is_affected = replica.role is not PairRole.SMPL if hold.is_for_replicas else replica.record.is_blank
         if hold is Hold.NONE or not is_affected or replica.is_rolled_back or (was_served and hold is Hold.STARTING):
@@ -221,7 +223,8 @@ class ServedPair:
 
     async def configure(self, config: PairConfig) -> None:
         """Take the new settings of ``config``, which come into force once the peer has them too."""
-        control, before = self.control, self.config
+        control = self.control
+        before = self.config
         self.config = config
         if config.settings == before.settings:
             return
@@ -250,7 +253,8 @@ class ServedPair:
 
     async def adopt_own_wwid(self, wwid: str) -> None:
         """Continue in SMPL with the volume's new WWID, which a later pair then gets. Raises MediumFailure."""
-        replica, name = self.control.replica, self.config.name
+        replica = self.control.replica
+        name = self.config.name
         async with replica.change_lock:
             replica.identity = replace(replica.identity, volume_id=wwid)
             record = _reset_if_other_volume(replica.record, replica.identity.serial, wwid)

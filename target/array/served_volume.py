@@ -155,15 +155,16 @@ class ServedVolume:
 
     def _is_old_data_known(self) -> bool:
         """Return True if the volume has snapshots, or a host has not logged out since it used the volume."""
-        identities, records = (
-            self._context.server.lun_identities,
-            self._context.snapshots.list_records(volume=self.name),
-        )
+        identities = self._context.server.lun_identities
+        records = self._context.snapshots.list_records(volume=self.name)
         return bool(records or identities.list_users(self.unit) or identities.list_lost_users(self.unit))
 
     def _make_unit(self) -> LogicalUnit:
         """Return the unpaired LU with its persistent reservations. It accepts APTPL only if they can persist."""
-        config, backend, snapshots, storage = self.config, self.backend, self._context.snapshots, self._context.storage
+        config = self.config
+        backend = self.backend
+        snapshots = self._context.snapshots
+        storage = self._context.storage
         reservations = VolumeReservationStore(storage.metadata, backend.volume_id)
         # Under fault injection, power cuts are simulated, so the metadata in memory survives them.
         can_persist = (backend.persistent_id and storage.is_durable) or self._context.server.faults.allows_set_faults
@@ -250,7 +251,9 @@ class ServedVolume:
         assert self.pair is not None
         self.pair.detach()
         self.unit.set_offline(None)
-        self.pair, self.unit.pair, self.unit.volume = None, None, self.filter
+        self.unit.volume = self.filter
+        self.unit.pair = None
+        self.pair = None
         self._emulate_write_cache()
 
     def apply_hold(self) -> None:
@@ -274,7 +277,8 @@ class ServedVolume:
 
         Call this once, after :meth:`attach_pair` if the volume is paired.
         """
-        config, context = self.config, self._context
+        config = self.config
+        context = self._context
         context.storage.sanitize.attach(self.unit, self.name, self.backend.volume_id, config.file or config.remote_url)
         if self.backend.gateway is not None:
             from target.ceph.gateway_unit import GatewayUnit  # see import_deferred_modules
@@ -344,9 +348,13 @@ class ServedVolume:
         that hangs on the old disk can be neither cancelled nor awaited, and it holds the replica's gates and locks. The
         replica is therefore abandoned together with that I/O, and a new one takes its place in the group.
         """
-        context, metadata, old_pair = self._context, self._context.storage.metadata, self.pair
+        context = self._context
+        metadata = self._context.storage.metadata
+        old_pair = self.pair
         assert old_pair is not None
-        old_store, old_filter, old_files = self.store, self.filter, self.side_files
+        old_store = self.store
+        old_filter = self.filter
+        old_files = self.side_files
         backend = await open_store(context, config, array, metadata.load_known_pairs(), array.volumes, is_new=True)
         try:
             async with guard:
@@ -357,7 +365,8 @@ class ServedVolume:
                 numbers = [record.number for record in context.snapshots.list_records(volume=config.name)]
                 context.tasks.add(asyncio.create_task(_discard_filter(old_filter, old_files, numbers)))
                 old_pair.abandon()
-                self.config, self.backend = config, backend
+                self.config = config
+                self.backend = backend
                 self.unit.identity = UnitIdentity(metadata.wwid_for(backend.volume_id))
                 self.unit.aptpl.store = VolumeReservationStore(metadata, backend.volume_id)
                 self.attach_pair(old_pair.config, array, old_pair.peer)
@@ -372,7 +381,8 @@ class ServedVolume:
 
         Records the file's mtime, unless ``has_crashed`` is set, or the volume ``is_removed`` and nothing depends on it.
         """
-        context, backend = self._context, self.backend
+        context = self._context
+        backend = self.backend
         try:
             await _close_filter(context, self.config, self.side_files)
         finally:
@@ -407,7 +417,9 @@ async def open_store(
     a replacement. If the file is preallocated or grows, call this inside ``ClosedVolumes.opening``. Raises UserError,
     such as ForeignStore and SnapshotsUnavailable, VolumeError or OSError.
     """
-    storage, old_size_bytes, found_id = context.storage, None, None
+    storage = context.storage
+    old_size_bytes = None
+    found_id = None
     identity = StoreIdentity(storage, config, array, stored)
     if config.file is not None:
         path = base_directory(array) / config.file
@@ -443,7 +455,8 @@ async def _open_side_files(
     """Return the storage of the store's snapshots. Raises UserError. A new volume expects no side files."""
     files = await context.storage.open_side_files(config, backend)
     if isinstance(files, SideFileDirectory) and context.storage.is_durable and backend.volume_id:
-        snapshots, records = context.snapshots, list[SnapshotRecord]()
+        snapshots = context.snapshots
+        records: list[SnapshotRecord] = []
         if config.rbd is None and (was_served or context.storage.served_files.has_served(backend.volume_id)):
             records = snapshots.list_records(volume=_find_former_name(context, config.name, backend) or config.name)
         scan = partial(files.scan, records, is_writable=not config.write_protected)
@@ -453,7 +466,8 @@ async def _open_side_files(
 
 def _find_former_name(context: VolumeContext, name: str, backend: Backend) -> str | None:
     """Return the name that the snapshots of a renamed volume still have."""
-    snapshots, old_name = context.snapshots, context.storage.closed_volumes.get_name(backend.volume_id)
+    snapshots = context.snapshots
+    old_name = context.storage.closed_volumes.get_name(backend.volume_id)
     return None if old_name in (name, *snapshots.volumes) or snapshots.list_records(volume=name) else old_name
 
 
@@ -512,7 +526,8 @@ def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: 
         )
     if not path.is_file():
         return
-    size_bytes, parameters = path.stat().st_size, stored.parameters
+    size_bytes = path.stat().st_size
+    parameters = stored.parameters
     if not 0 < size_bytes < parameters.size_bytes or read_volume_id(path) not in (None, parameters.volume):
         return  # an empty file gets a new volume ID; another pair's file is rejected later
     # If the recorded mtime differs, the next open marks the replica, unless the original file is back by then.
@@ -541,12 +556,15 @@ async def _open_filter(
     ``problem``, unless empty, invalidates the snapshots. If the volume has a filter already, the caller must switch to
     the new one without awaiting.
     """
-    name, store, snapshots = config.name, backend.store, context.snapshots
+    name = config.name
+    store = backend.store
+    snapshots = context.snapshots
     if not backend.is_persistent:
         await snapshots.forget(name)  # the data of its snapshots ended with the previous process
     if old_name := _find_former_name(context, name, backend):
         await snapshots.rename(old_name, name)
-    files, native = backend.side_files, None
+    files = backend.side_files
+    native = None
     assert files is not None
     if isinstance(files, SideFileDirectory):
         await files.delete_obsolete()

@@ -36,7 +36,8 @@ class SharedTarget:
 
     def announce(self, send: Callable[[Frame], None]) -> None:
         """Send this array's portals if the peer has its target name. Call this after each change, too."""
-        config, portals = self._get_config(), dict[str, int]()
+        config = self._get_config()
+        portals: dict[str, int] = {}
         if not self._is_shared or config.remote_copy is None:
             return
         for group in all_portal_groups(config.portals, config.portal_groups):

@@ -55,7 +55,8 @@ class StoreIdentity:
 
     def list_recorded_ids(self) -> list[str]:
         """Return the IDs that the store may have, the expected one first. A new volume has none."""
-        served, metadata = self.storage.served_files.find(self.volume), self.storage.metadata
+        served = self.storage.served_files.find(self.volume)
+        metadata = self.storage.metadata
         at_path = [served.volume_id] if served and served.is_configured and served.volume_id else []
         if not self.pair or not (replica_id := self.stored[self.pair].parameters.volume):
             return at_path
@@ -109,14 +110,16 @@ class StoreIdentity:
 
         The file may be a copy of any volume or replica of either site, and the peer may be unreachable.
         """
-        metadata, link = self.storage.metadata, self.array.remote_copy
+        metadata = self.storage.metadata
+        link = self.array.remote_copy
         is_known = self.pair or self.storage.served_files.has_served(volume_id) or metadata.has_wwid(volume_id)
         if not is_known and link is not None and metadata.load_peer_identity(link.peer_serial) is not None:
             await metadata.save_wwid(volume_id, generate_volume_id())
             log.info("volume %s: its file may be a copy of another volume, so it gets a new WWID", self.volume.name)
 
     def _describe(self, location: str, found: str, recorded: str, file_bytes: int | None = None) -> ForeignStore:
-        name, size_bytes = self.volume.name, self.volume.size_bytes
+        name = self.volume.name
+        size_bytes = self.volume.size_bytes
         owner = f"holds this site's replica of pair {self.pair}" if self.pair else f"volume {name} had"
         problem = f"{location} is not the disk that {owner}: it has {'another' if found else 'no'} volume ID"
         fix = "correct the path, or put the original back"

@@ -220,7 +220,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
         Raises UserError if a volume cannot change to that size. A disk that does not respond affects only its volumes.
         """
-        file_bytes, errors = dict[str, int](), dict[str, UserError]()
+        file_bytes: dict[str, int] = {}
+        errors: dict[str, UserError] = {}
 
         async def measure(files: Mapping[str, FileVolume]) -> None:
             try:
@@ -232,7 +233,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         await gather_all(map(measure, self.group_files_by_disk().values()))
         sizes = {}
         for config in retained:
-            name, store = config.name, self[config.name].store
+            name = config.name
+            store = self[config.name].store
             backing_bytes = backing_size_bytes(store, config, file_bytes.get(name))
             sizes[name] = check_new_size(config, store.size_bytes, backing_bytes, source)
             if name in errors and sizes[name] > store.size_bytes:
@@ -284,7 +286,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         stay ``offline``. Raises UserError.
         """
         whole = replace(config, volumes=(*config.volumes, *offline.volumes))
-        context, backends = self._context, dict[VolumeConfig, Backend]()
+        context = self._context
+        backends: dict[VolumeConfig, Backend] = {}
         stored = context.storage.metadata.load_known_pairs()
         try:
             async with self._allowing_allocation(config, added):
@@ -319,12 +322,14 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         clusters that are not to be tried, by configuration file.
         """
         check_state_directory(config)
-        context, backends = self._context, dict[VolumeConfig, Backend]()
+        context = self._context
+        backends: dict[VolumeConfig, Backend] = {}
         stored = context.storage.metadata.load_known_pairs()
         volume_of = {name: pair.parameters.volume_name for name, pair in stored.items()}
         volume_of |= {pair.name: pair.volume for pair in config.pairs if pair.name in stored}
         conflicts = find_conflicts(config, stored)
-        contradicted, failures = {volume_of[name] for name in conflicts}, dict[str, UserError]()
+        contradicted = {volume_of[name] for name in conflicts}
+        failures: dict[str, UserError] = {}
         unreachable = dict(unreachable or {})
         try:
             async with self._allowing_allocation(config, volumes):
@@ -385,7 +390,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     async def _create_volumes(self, config: ArrayConfig, backends: dict[VolumeConfig, Backend]) -> None:
         """Build a volume on each store, and remove the store from ``backends``. Then clear the recorded mtimes."""
         storage = self._context.storage
-        stored, volume_ids = storage.metadata.load_known_pairs(), {}
+        stored = storage.metadata.load_known_pairs()
+        volume_ids = {}
         for volume, backend in list(backends.items()):
             pair = config.find_pair(volume)
             known = None if pair is None else stored.get(pair.name)
@@ -483,7 +489,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     def set_offline(self, offline: OfflineSet, peer: Peer | None) -> None:
         """Replace the placeholder LUs with those of ``offline``. Call before volumes that have returned are added."""
-        before, self.offline = self.offline, offline
+        before = self.offline
+        self.offline = offline
         if peer is not None:
             peer.offline_pairs = offline.pairs.keys()
         for problem in offline.list_problems():
@@ -498,7 +505,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     def update_visibility(self, volume: VolumeConfig) -> None:
         """Show the volume's LU to hosts, or hide it if the volume is pending, is a vault's or has no LU any more."""
-        server, unit = self._context.server, None if volume.pending or volume.backup else self.units.get(volume.lun)
+        server = self._context.server
+        unit = None if volume.pending or volume.backup else self.units.get(volume.lun)
         self.exports.update()
         if self._visible_units.get(volume.lun) is not unit and volume.lun not in server.private_luns:
             self._visible_units.pop(volume.lun, None)
@@ -512,7 +520,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     async def replace_store(self, config: VolumeConfig, guard: AbstractAsyncContextManager[None]) -> None:
         """Run :meth:`ServedVolume.replace_store`, and keep the configuration in effect in step with it."""
-        volume, volumes = self[config.name], self.config.volumes
+        volume = self[config.name]
+        volumes = self.config.volumes
         array = replace(self.config, volumes=tuple(config if each.name == config.name else each for each in volumes))
         try:
             await volume.replace_store(config, array, guard)
@@ -524,7 +533,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     async def remove(self, volume: ServedVolume) -> None:
         """Stop serving an unpaired volume and close it. Commands that do not end in time are aborted."""
-        server, lun = self._context.server, volume.config.lun
+        server = self._context.server
+        lun = volume.config.lun
         del self.units[lun]
         self.update_visibility(volume.config)
         server.faults.remove(server.faults.list_for_lun(lun))  # or they would hit the next volume
@@ -567,7 +577,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
         Served replicas do their own. A closed file keeps its snapshots if its record can verify it when it is opened.
         """
-        reason, closed_volumes = "the state directory was rolled back to a backup", self._context.storage.closed_volumes
+        reason = "the state directory was rolled back to a backup"
+        closed_volumes = self._context.storage.closed_volumes
         offline = {volume.name: volume for volume in self.offline.volumes}
         for name in dict.fromkeys(record.volume for record in self.snapshots.list_records()):
             if (volume := self.get(name)) is not None:

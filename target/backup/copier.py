@@ -60,7 +60,8 @@ class Copier:
 
         async def copy_batch(batch: list[int]) -> None:
             nonlocal old, new
-            present, wanted = await target.hash(batch), await source.hash(batch)
+            present = await target.hash(batch)
+            wanted = await source.hash(batch)
             if zeros := [each for each in batch if each in present and each not in wanted]:
                 await target.write(zeros, None)
             if changed := [each for each in batch if each in wanted and wanted[each] != present.get(each)]:
@@ -69,7 +70,8 @@ class Copier:
                 if should_verify:
                     digests = compute_digests([(0, data)], REGION_BYTES)
                     wanted |= {each: digests.get(index * REGION_BYTES, b"") for index, each in enumerate(changed)}
-            old, new = old ^ _combine(present), new ^ _combine(wanted)
+            old = old ^ _combine(present)
+            new = new ^ _combine(wanted)
 
         await self._run_batches(copy_batch, (source, target), regions)
         return Checksums(old, new)
@@ -111,7 +113,8 @@ class Copier:
 
     async def _list_batches(self, images: Sequence[Image], regions: DirtyBitmap) -> AsyncIterator[list[int]]:
         """Yield ``regions`` in batches, without the long holes that all ``images`` have."""
-        batch, run = list[int](), range(0)
+        batch: list[int] = []
+        run = range(0)
         while run := regions.next_run(run.stop, MAX_SCAN_REGIONS):
             mapped = run if len(run) < _MIN_SCAN_REGIONS else await _find_data(images, run)
             self.done_bytes += (len(run) - len(mapped)) * REGION_BYTES

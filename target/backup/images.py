@@ -59,7 +59,9 @@ class _LocalImage(ABC):
     async def _block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]: ...
 
     async def scan(self, regions: range) -> list[tuple[int, int]]:
-        runs, first, stop = list[tuple[int, int]](), regions.start, min(regions.stop, count_regions(self.size_bytes))
+        runs: list[tuple[int, int]] = []
+        first = regions.start
+        stop = min(regions.stop, count_regions(self.size_bytes))
         step = _MIN_DATA_REGIONS  # it grows with the extents, because a store would list all short ones in a long range
         while first < stop:
             extent, *_ = await self._block_status(*self._locate(range(first, min(first + step, stop))))
@@ -67,7 +69,8 @@ class _LocalImage(ABC):
             if extent.is_mapped or end == first:
                 end = min(max(end, first + _MIN_DATA_REGIONS), stop)
                 runs.append((runs.pop()[0] if runs and runs[-1][1] == first else first, end))
-            first, step = end, 16 * (end - first)
+            step = 16 * (end - first)
+            first = end
         return runs
 
     async def hash(self, regions: list[int]) -> dict[int, bytes]:
@@ -111,7 +114,8 @@ class VolumeImage(_LocalImage):
         if data is None:
             await gather_all(self.volume.unmap(*each) for each in ranges)
             return
-        writes, rest = [], memoryview(data)
+        writes = []
+        rest = memoryview(data)
         for offset, length in ranges:
             writes.append((offset, rest[:length]))
             rest = rest[length:]

@@ -90,7 +90,8 @@ class Upload:
 
     async def run(self, now: float) -> RecoveryPoint:
         """Add a recovery point, and return it. ``now`` is a monotonic time. Raises UserError or VolumeError."""
-        shapes, plans = self.list_volumes(), list[_VolumePlan]()
+        shapes = self.list_volumes()
+        plans: list[_VolumePlan] = []
         tracked = {each.name: self._find_tracker(volume, now).base for volume, each in shapes.items()}
         request = BeginRequest(self.name, self.site, self.every_seconds, tuple(shapes.values()), tracked)
         begun = await self.vault.call(BEGIN, request)
@@ -118,7 +119,9 @@ class Upload:
         return tracker
 
     def _plan(self, volume: str, shape: VolumeShape, begun: Begun, now: float) -> _VolumePlan:
-        tracker, base, size_bytes = self._find_tracker(volume, now), begun.bases.get(shape.name), shape.size_bytes
+        tracker = self._find_tracker(volume, now)
+        base = begun.bases.get(shape.name)
+        size_bytes = shape.size_bytes
         changed = tracker.checkpoint(begun.id, size_bytes)
         is_incremental = base is not None and base.id == tracker.base
         overwritten = DirtyBitmap(size_bytes) if base is None else DirtyBitmap.decompress(base.overwritten, size_bytes)
@@ -128,7 +131,8 @@ class Upload:
 
     async def _send(self, plan: _VolumePlan, number: int, transfer: str) -> int:
         """Make the vault's volume equal to the snapshot ``number``, and return its checksum."""
-        volume, base = plan.shape.name, plan.base
+        volume = plan.shape.name
+        base = plan.base
         source = SnapshotImage(plan.shape.size_bytes, self.snapshots.get_snapshots(plan.volume), number)
         target = VaultImage(self.vault, self.name, transfer, volume)
         old, new = await self.copier.copy(source, target, plan.others)

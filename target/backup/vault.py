@@ -179,7 +179,8 @@ class Vault:
 
     def _open(self, request: RegionsRequest | ScanRequest) -> Image:
         """Return one volume of a recovery point, or of the running transfer."""
-        transfer, key = self._find_transfer(request), (request.id, request.volume)
+        transfer = self._find_transfer(request)
+        key = (request.id, request.volume)
         if transfer is not None and request.volume in transfer.images:
             return transfer.images[request.volume]
         record = self._read[key][0] if key in self._read else self._find_record(request)
@@ -254,7 +255,9 @@ class Vault:
             await self.expire(request.name)
             is_repair = backup.is_suspect
             volumes = {each.name: await self._storage.provide(request.name, each) for each in request.volumes}
-            images, bases, shortage = {}, {}, backup.shortage
+            images = {}
+            bases = {}
+            shortage = backup.shortage
             needed_bytes = shortage.length_bytes if shortage and self._clock() < shortage.until else REGION_BYTES
             for name, volume in volumes.items():
                 self._snapshots.check_can_create(volume, "", SnapshotKind.RECOVERY_POINT)
@@ -295,8 +298,11 @@ class Vault:
         )
 
     async def _write(self, request: WriteRequest) -> Done:
-        transfer, regions, data = self._require_transfer(request), request.regions, request.data
-        backup, length_bytes = self._backups[request.name], len(regions) * REGION_BYTES
+        transfer = self._require_transfer(request)
+        regions = request.regions
+        data = request.data
+        backup = self._backups[request.name]
+        length_bytes = len(regions) * REGION_BYTES
         if (image := transfer.images.get(request.volume)) is None:
             raise _explain_missing(request)
         is_outside = max(regions, default=0) >= count_regions(image.size_bytes)
@@ -329,7 +335,8 @@ class Vault:
             shortage.length_bytes += backup.received_bytes
             backup.received_bytes = 0
             for name, volume in transfer.volumes.items():
-                image, chain = transfer.images[name], self._snapshots.get_snapshots(volume)
+                image = transfer.images[name]
+                chain = self._snapshots.get_snapshots(volume)
                 points = [each.number for each in self._snapshots.list_records(volume=volume) if each.is_usable]
                 for extent in await chain.list_changes(points[-1]) if points else [(0, image.size_bytes)]:
                     await image.volume.unmap(*extent)  # the points already have their own copies of these regions
@@ -337,7 +344,9 @@ class Vault:
 
     async def _commit(self, request: CommitRequest) -> RecoveryPoint:
         self._require_transfer(request)
-        name, backup, snapshots = request.name, self._backups[request.name], self._snapshots
+        name = request.name
+        backup = self._backups[request.name]
+        snapshots = self._snapshots
         async with backup.lock:
             transfer = self._require_transfer(request)
             await backup.end_transfer()
@@ -347,7 +356,8 @@ class Vault:
                 if any(snapshots.volumes.get(transfer.volumes[key]) is not each.volume for key, each in images):
                     raise _explain_missing(request)
 
-            images, label = transfer.images.items(), snapshots.name_after_time("", transfer.started_at, name)
+            images = transfer.images.items()
+            label = snapshots.name_after_time("", transfer.started_at, name)
             kind = SnapshotKind.RECOVERY_POINT
             number = await snapshots.create(list(origins), name, label, kind, check_same_volumes, origins)
             point = describe_point([(each, origins[each.volume]) for each in snapshots.list_records(number=number)])

@@ -154,7 +154,8 @@ class Gateway:
             except VolumeError as error:
                 self._record_error(error)
             else:
-                self.volume.image, self.membership = image, Membership(image, self._apply_record)
+                self.membership = Membership(image, self._apply_record)
+                self.volume.image = image
                 self.volume.disconnected.clear()
                 return
 
@@ -168,7 +169,8 @@ class Gateway:
         """
         self._task.cancel()
         await asyncio.wait([self._task])
-        membership, self.listener = self.membership, None
+        membership = self.membership
+        self.listener = None
         self.error = ImageUnusable(f"{self.volume.name} is closed")
         with suppress(VolumeError):
             if await self._stop_serving():
@@ -223,7 +225,8 @@ class Gateway:
         A conflicting member may be dead; for example, it may be this array before a crash. The attempt is therefore
         repeated until such a member would have timed out.
         """
-        membership, volume = self.membership, self.volume
+        membership = self.membership
+        volume = self.volume
         await self._find_lock_owner()
         for _ in range(round(2 * MEMBER_TIMEOUT_SECONDS / HEARTBEAT_SECONDS)):
             await membership.update(self._add_self_to_record)
@@ -236,7 +239,8 @@ class Gateway:
         raise ImageUnusable(f"{volume.name}: {conflict}")
 
     def _add_self_to_record(self, record: GatewayRecord) -> GatewayRecord:
-        volume, member = self.volume, self.member
+        volume = self.volume
+        member = self.member
         record = replace(
             record.without_gateway(self._previous_client), reservation_update=record.reservation_update
         )  # keep any RESERVE: the iSCSI sessions have survived the reconnect
@@ -276,7 +280,9 @@ class Gateway:
             await self.membership.wait_for_refresh()
 
     async def _try_promote(self) -> None:
-        membership, image, client = self.membership, self.volume.image, self.membership.client
+        membership = self.membership
+        image = self.volume.image
+        client = self.membership.client
         owner = await self._find_lock_owner()
         if not membership.is_active or owner in membership.record.members:
             await membership.wait_for_refresh()

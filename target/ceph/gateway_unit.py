@@ -54,7 +54,8 @@ class GatewayUnit:
         self._gateway = gateway
         self._server = server
         self._lu = lu
-        self._reservation, self._unit = LocalReservations(server, lu), PeerCommands(server, lu)
+        self._reservation = LocalReservations(server, lu)
+        self._unit = PeerCommands(server, lu)
         self._record = gateway.membership.record
         self._default_parameters = self._unit.parameters()
         self._release_task: asyncio.Task[None] | None = None
@@ -91,8 +92,10 @@ class GatewayUnit:
         If this gateway may have been evicted, its copy of the gateway record may be stale, so it reports only its own
         groups.
         """
-        gateway, record = self._gateway, self._record
-        active, standby = AccessState.ACTIVE_OPTIMIZED, AccessState.STANDBY
+        gateway = self._gateway
+        record = self._record
+        active = AccessState.ACTIVE_OPTIMIZED
+        standby = AccessState.STANDBY
         members = record.members.items() if gateway.error is None and gateway.membership.has_lease else ()
         states = {
             group: active if client == record.active else standby for client, one in members for group in one.groups
@@ -154,11 +157,13 @@ class GatewayUnit:
 
         Returns True on success, and False if the request gets RESERVATION CONFLICT or was aborted.
         """
-        action, good = order.service_action, False
+        action = order.service_action
+        good = False
 
         def changed(record: GatewayRecord) -> GatewayRecord:
             nonlocal good
-            state, members = record.reservation, (self._gateway.member, *record.members.values())
+            state = record.reservation
+            members = (self._gateway.member, *record.members.values())
             ports = tuple(sorted({group for member in members for group in member.groups}))
             decide, _ = replace(order, target_ports=ports).parse_action(self._reservation.find_isids)
             is_conflict = state.scsi2_holder is not None and not isinstance(action, Scsi2Action)  # SPC-2 5.5.1
@@ -242,7 +247,8 @@ class GatewayUnit:
 
         The returned awaitable completes when the resulting aborts and resets are done.
         """
-        before, self._record = self._record, record
+        before = self._record
+        self._record = record
         effects: list[Callable[[], Awaitable[object]]] = []
         announce_changes(self._server, self._lu)
         if record.reservation_update != before.reservation_update:
@@ -259,7 +265,8 @@ class GatewayUnit:
         self, before: GatewayRecord, record: GatewayRecord
     ) -> list[Callable[[], Awaitable[object]]]:
         effects = record.reservation_update.effects
-        attentions, aborts = effects.attentions, effects.aborts
+        attentions = effects.attentions
+        aborts = effects.aborts
         if record.reservation_update.previous_version != before.reservation_update.update.version:
             attentions, missed = infer_unit_attentions(before.reservation, record.reservation)
             aborts |= missed

@@ -45,11 +45,13 @@ class Membership:
         self._heartbeats: dict[str, GatewayHeartbeat] = {}
         self._last_seen_at: dict[str, float] = {}
         self._timeout_extensions: Counter[str] = Counter()  # per client, since its last heartbeat
-        self._last_heartbeat, self._last_heartbeat_at = GatewayHeartbeat(0, -1, False), 0.0
+        self._last_heartbeat = GatewayHeartbeat(0, -1, False)
+        self._last_heartbeat_at = 0.0
         self._applied_version = -1
         self._lease_expires_at = self._last_reply_at = _now()
         self._update_lock = asyncio.Lock()
-        self._wakeup, self._refreshed = asyncio.Event(), asyncio.Event()
+        self._wakeup = asyncio.Event()
+        self._refreshed = asyncio.Event()
         self._pending_effects: asyncio.Queue[tuple[int, Awaitable[object]]] = asyncio.Queue()
         image.on_notify = self._wakeup.set
 
@@ -94,7 +96,8 @@ class Membership:
             for client, at in self._last_seen_at.items()
             if heartbeats.get(client) == self._heartbeats.get(client)
         }
-        self._heartbeats, self._last_seen_at = heartbeats, {client: same.get(client, _now()) for client in clients}
+        self._last_seen_at = {client: same.get(client, _now()) for client in clients}
+        self._heartbeats = heartbeats
         self._timeout_extensions = Counter({client: self._timeout_extensions[client] for client in same})
         self._apply_if_newer(record)
         self._refreshed.set()
@@ -174,7 +177,8 @@ class Membership:
     async def _send_heartbeat(self, heartbeat: GatewayHeartbeat) -> None:
         has_changed = replace(heartbeat, number=self._last_heartbeat.number) != self._last_heartbeat
         if has_changed or _now() - self._last_heartbeat_at >= HEARTBEAT_SECONDS * _CLOCK_DRIFT_FACTOR:
-            self._last_heartbeat, self._last_heartbeat_at = heartbeat, _now()
+            self._last_heartbeat = heartbeat
+            self._last_heartbeat_at = _now()
             await self._image.write_heartbeat(heartbeat)
             self._record_reply()
         if has_changed and len(self.record.members) > 1:

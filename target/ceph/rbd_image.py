@@ -31,7 +31,8 @@ _NOTIFY_TIMEOUT_MS = 1000
 """The notify timeout. Ceph rounds down to whole seconds and treats 0 as its default of 30 s."""
 _MAX_UNDO_BYTES = 2 << 20
 _SNAPSHOT_READERS = 4
-_COALESCE_DIVISOR, _COALESCE_SECONDS = 3, 0.002
+_COALESCE_DIVISOR = 3
+_COALESCE_SECONDS = 0.002
 """Completion coalescing: wake the loop when a third of the requests have completed, or after 2 ms.
 
 Waking the loop and then the host costs more than a request does.
@@ -68,7 +69,8 @@ class RbdImage(CephConnection):
         self._loop = asyncio.get_running_loop()
         self._closing: asyncio.Future[None] | None = None
         # Separate pools, so that a heartbeat never queues behind stalled image I/O or an unacknowledged notify.
-        self._record_threads, self._image_threads = WorkerThreads(1, "record"), WorkerThreads(4, "rbd")
+        self._record_threads = WorkerThreads(1, "record")
+        self._image_threads = WorkerThreads(4, "rbd")
         self._notify_threads = WorkerThreads(1, "notify")
         # Calls that wait for a monitor, and long scans, must not delay each other or the calls above.
         self._monitor_threads = WorkerThreads(3, "monitor")
@@ -111,7 +113,8 @@ class RbdImage(CephConnection):
                 f"{self.name}: exclusive-lock is off; run rbd feature enable {self.name.spec} exclusive-lock"
             )
         for setting in self._image.config_list():
-            key, value = setting["name"], setting["value"]
+            key = setting["name"]
+            value = setting["value"]
             if REQUIRED_SETTINGS.get(key, value) != value:
                 fix = f"rbd config image set {self.name.spec} {key} {REQUIRED_SETTINGS[key]}"
                 raise ImageUnusable(f"{self.name}: {key} = {value} is unsafe; run {fix}")

@@ -36,7 +36,8 @@ _POLL_SECONDS = 10.0
 """The interval of the checks for removed snapshots and for the space in use."""
 _POLL_DUTY_DIVISOR = 20
 """A slow check, as on a large image without fast-diff, is followed by a pause of this many times its duration."""
-_RECLAIM_SECONDS, _RECLAIM_RETRY_SECONDS = 15.0, 0.5
+_RECLAIM_SECONDS = 15.0
+_RECLAIM_RETRY_SECONDS = 0.5
 """The time for which writes to a full cluster are repeated after the resync image is dropped, and their interval."""
 _DIFF_OBJECTS = 256
 
@@ -204,7 +205,8 @@ class RbdSnapshots:
         return build_extents(offset_bytes, offset_bytes + length, mapped, volume.block_length)
 
     async def list_changes(self, number: int) -> list[tuple[int, int]]:
-        volume, size_bytes = self._volume, self._require(number).size_bytes
+        volume = self._volume
+        size_bytes = self._require(number).size_bytes
         step = _DIFF_OBJECTS * volume.image.object_bytes
         found: list[tuple[int, int]] = []
         for start in range(0, size_bytes, step):
@@ -247,7 +249,8 @@ class RbdSnapshots:
         return self._used_bytes.get(number, 0) if number in self._valid else 0
 
     async def close(self) -> None:
-        self._is_closed, self._volume.reclaim_space = True, None
+        self._is_closed = True
+        self._volume.reclaim_space = None
         tasks = [*self._creations.values(), *self._removals.values(), *filter(None, [self._poller])]
         for task in tasks:
             task.cancel()
@@ -324,7 +327,8 @@ class RbdSnapshots:
             if (successor := successors[name]) is None or successor != self._successors.get(number):
                 used_bytes = await self._volume.image.estimate_snapshot_bytes(name, successor)
                 if number in self._valid:
-                    self._used_bytes[number], self._successors[number] = used_bytes, successor
+                    self._used_bytes[number] = used_bytes
+                    self._successors[number] = successor
 
     def _list_resync_images(self) -> list[int]:
         return [number for number in sorted(self._valid) if self._records[number].kind is SnapshotKind.RESYNC]

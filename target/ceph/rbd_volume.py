@@ -92,7 +92,8 @@ class RbdVolume(NetworkVolume):
         """
         async with self._atomic_write_lock:
             undo_record = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
-            lock_generation, new = self._lock_generation, bytes(data)
+            lock_generation = self._lock_generation
+            new = bytes(data)
             try:
                 await self._request_in_thread(lambda: self._checked_image(lock_generation).write_undo(undo_record))
                 await self._request(
@@ -119,7 +120,8 @@ class RbdVolume(NetworkVolume):
         """Restore the old data of an interrupted atomic write. Call with the image's lock held, before serving I/O."""
         self._lock_generation += 1
         undo_record = await self.image.read_undo()
-        offset, old = int.from_bytes(undo_record[:_OFFSET_BYTES]), undo_record[_OFFSET_BYTES:]
+        offset = int.from_bytes(undo_record[:_OFFSET_BYTES])
+        old = undo_record[_OFFSET_BYTES:]
         if not old:
             return
         now = await self._request_ungated(partial(self._submit, "aio_read", offset, len(old)))

@@ -44,8 +44,10 @@ class Framer:
         buffer = self._buffer
         buffer += received
         while len(buffer) >= BHS_LENGTH:
-            bhs, ahs_end = bytes(buffer[:BHS_LENGTH]), BHS_LENGTH + 4 * buffer[4]
-            start, length = ahs_end + DIGEST_LENGTH * self.header_digest, int.from_bytes(bhs[5:8])
+            bhs = bytes(buffer[:BHS_LENGTH])
+            ahs_end = BHS_LENGTH + 4 * buffer[4]
+            start = ahs_end + DIGEST_LENGTH * self.header_digest
+            length = int.from_bytes(bhs[5:8])
             if len(buffer) < start:
                 return
             if self.header_digest and crc32c(bytes(buffer[:ahs_end])) != buffer[ahs_end:start]:

@@ -51,7 +51,8 @@ class NegotiationChecks:
 
     def check_login(self, pdu: LoginRequestPdu) -> None:
         if self._first is None:
-            self._first, self._stage = pdu, min(pdu.csg, _OPERATIONAL)
+            self._first = pdu
+            self._stage = min(pdu.csg, _OPERATIONAL)
         if pdu.csg != self._stage:
             self._report(Rule.LOGIN_STAGE, "CSG", f"is {pdu.csg} instead of {self._stage}")
         elif pdu.transit and (pdu.csg, pdu.nsg) not in _TRANSITIONS:
@@ -61,7 +62,8 @@ class NegotiationChecks:
         if pdu.version_min or pdu.version_max:
             self._report(Rule.LOGIN_FIELDS, "the version range", f"is {pdu.version_min} to {pdu.version_max}")
         for attribute, field in _CONSTANT_FIELDS.items():
-            old, new = getattr(self._first, attribute), getattr(pdu, attribute)
+            old = getattr(self._first, attribute)
+            new = getattr(pdu, attribute)
             if old != new and not (pdu.tsih and field == "CmdSN"):  # other connections of a session advance CmdSN
                 self._report(Rule.LOGIN_FIELDS, field, f"changed from {old} to {new}")
         if (pairs := self._collect_text(pdu, pdu.transit)) is not None:
@@ -77,7 +79,8 @@ class NegotiationChecks:
         self._response_text += pdu.data
         if pdu.cont:
             return
-        pairs, self._response_text = text.parse_pairs(self._response_text, _MAX_TEXT_BYTES), b""
+        pairs = text.parse_pairs(self._response_text, _MAX_TEXT_BYTES)
+        self._response_text = b""
         for key, value in pairs:
             if key == "CHAP_C":
                 self._challenge = value.lower()

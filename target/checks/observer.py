@@ -54,13 +54,15 @@ class ConnectionObserver:
     """The checks of one connection to the target port ``port``. ``now`` is monotonic time in seconds."""
 
     def __init__(self, results: CheckResults, find_disk: FindDisk, port: int) -> None:
-        self._results, self._port = results, port
+        self._results = results
+        self._port = port
         self._state = _State.AWAITING_LOGIN_REQUEST
         self._session: SessionRecord | None = None
         self._found: list[tuple[Rule, str, str]] = []  # in the current PDU, which may have yet to name the initiator
         self._negotiation = NegotiationChecks(self._report)
         self._tasks = TaskChecks(self._negotiation.negotiated, find_disk, self._report)
-        self._requests, self._responses = Framer(8192), Framer(1 << 24)
+        self._requests = Framer(8192)
+        self._responses = Framer(1 << 24)
         self._request_bhs = b""
         self._next_cmd_sn = self._max_cmd_sn = self._next_stat_sn = self._logout_exp_stat_sn = 0
         self._rejected_cmd_sns: deque[int] = deque(maxlen=MAX_TASKS)
@@ -175,7 +177,8 @@ class ConnectionObserver:
             self._report(Rule.LOGOUT_DELAYED, "ExpStatSN", f"{pdu.exp_stat_sn} acknowledges a request to log out")
 
     def _begin_logout(self, pdu: pdus.LogoutRequestPdu) -> None:
-        self._state, self._logout_exp_stat_sn = _State.LOGGING_OUT, pdu.exp_stat_sn
+        self._state = _State.LOGGING_OUT
+        self._logout_exp_stat_sn = pdu.exp_stat_sn
         self._tasks.assume_aborted()
 
     def _check_cmd_sn(self, pdu: Request) -> None:
@@ -244,14 +247,17 @@ class ConnectionObserver:
         self._tasks.end(pdu.itt, pdu.stat_sn)
 
     def _record_login(self, pdu: pdus.LoginResponsePdu) -> None:
-        self._state, login = _State.AWAITING_LOGIN_REQUEST, self._negotiation
+        login = self._negotiation
+        self._state = _State.AWAITING_LOGIN_REQUEST
         login.record_login_response(pdu)
         self._publish(self._request_bhs)
         if pdu.status:
             self._state = _State.STOPPED
         elif pdu.transit and pdu.nsg == Stage.FULL_FEATURE_PHASE:
-            self._state, self._next_cmd_sn = _State.FULL_FEATURE, pdu.exp_cmd_sn
-            name, keys = login.offered.get("InitiatorName", ""), dict(login.negotiated)
+            self._state = _State.FULL_FEATURE
+            self._next_cmd_sn = pdu.exp_cmd_sn
+            name = login.offered.get("InitiatorName", "")
+            keys = dict(login.negotiated)
             self._session = SessionRecord(name, pdu.isid.hex(), self._port, login.is_discovery, login.offered, keys)
             self._results.sessions.append(self._session)
             self._requests.max_segment_bytes = int(keys["MaxRecvDataSegmentLength"])

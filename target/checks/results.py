@@ -73,7 +73,8 @@ class CheckResults:
             self._violations[key] = replace(first, count=first.count + 1)
         elif self._listed[rule] < MAX_VIOLATIONS_PER_RULE:
             self._listed[rule] += 1
-            section, detail = f"{rule.standard} {rule.section}", f"{field} {problem}"
+            section = f"{rule.standard} {rule.section}"
+            detail = f"{field} {problem}"
             self._violations[key] = Violation(str(rule), rule.level, section, initiator, pdu, detail, header.hex())
 
     def list_violations(self) -> list[Violation]:

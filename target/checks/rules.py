@@ -70,7 +70,10 @@ class Rule(Enum):
     WRITE_SAME_LIMIT = MUST, "SBC-4", "6.6.4", "Respect WRITE SAME's limit and WSNZ."
 
     def __init__(self, level: Level, standard: str, section: str, summary: str) -> None:
-        self.level, self.standard, self.section, self.summary = level, standard, section, summary
+        self.level = level
+        self.standard = standard
+        self.section = section
+        self.summary = summary
 
     def __str__(self) -> str:
         return self.name.lower().replace("_", "-")

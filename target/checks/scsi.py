@@ -45,8 +45,10 @@ _RESERVED_BITS: dict[int, str] = {
     OperationCode.UNMAP: "fe ffffffff c0",
 }
 """Masks from CDB byte 1 on. The command table cannot supply them: its unused bits include valid, unsupported fields."""
-_CONTROL_RESERVED, _NACA = 0x38, 0x04
-_NORMACA, _SCSI_2 = 0x20, 2
+_CONTROL_RESERVED = 0x38
+_NACA = 0x04
+_NORMACA = 0x20
+_SCSI_2 = 2
 _OWN_INQUIRY = standard_inquiry("", "", "", removable=False, ports=1)
 _GROUPS_WITHOUT_LENGTH = 3, 6, 7
 _TRANSFERS = "READ", "WRITE", "WRITE AND VERIFY", "ORWRITE", "WRITE ATOMIC"
@@ -79,7 +81,8 @@ def describe_disk(units: Mapping[int, LogicalUnit], faults: FaultInjector, lun: 
 def check_cdb(cdb: bytes, disk: DiskProperties, report: Report) -> None:
     if cdb[0] >> 5 in _GROUPS_WITHOUT_LENGTH:
         return
-    name, control = identify_command(cdb).name, cdb_length(cdb[0]) - 1
+    name = identify_command(cdb).name
+    control = cdb_length(cdb[0]) - 1
     for at, mask in (*enumerate(bytes.fromhex(_RESERVED_BITS.get(cdb[0], "")), 1), (control, _CONTROL_RESERVED)):
         if at == 1 and disk.allows_lun_in_cdb:
             mask &= ~SCSI_2_LUN
@@ -94,7 +97,8 @@ def check_cdb(cdb: bytes, disk: DiskProperties, report: Report) -> None:
 def check_blocks(pdu: ScsiCommandPdu, disk: DiskProperties, report: Report) -> None:
     """Check a command that has an LBA and a length in its CDB. Other commands pass."""
     command = identify_command(pdu.cdb)
-    name, family = command.name, command.family
+    name = command.name
+    family = command.family
     if family not in _LIMITS:
         return
     _, lba, blocks = decode_block_cdb(pdu.cdb)
@@ -108,7 +112,8 @@ def check_blocks(pdu: ScsiCommandPdu, disk: DiskProperties, report: Report) -> N
     _check_range(name, lba, blocks, disk, report)
     _check_limit(*_LIMITS[family], name, blocks, disk, report)
     if family in _TRANSFERS and disk.block_length is not None:
-        length, expected = blocks * disk.block_length, pdu.expected_data_transfer_length
+        length = blocks * disk.block_length
+        expected = pdu.expected_data_transfer_length
         if length != expected:
             report(Rule.EXPECTED_LENGTH, name, f"transfers {length} bytes, but the PDU expects {expected}")
         if length and not (pdu.read if family == "READ" else pdu.write):

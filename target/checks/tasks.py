@@ -54,7 +54,9 @@ class TaskChecks:
     """The latest tasks of one connection. Ended tasks are kept, because their Data-Out PDUs may be in flight."""
 
     def __init__(self, negotiated: Mapping[str, str], find_disk: FindDisk, report: Report) -> None:
-        self._keys, self._find_disk, self._report = negotiated, find_disk, report
+        self._keys = negotiated
+        self._find_disk = find_disk
+        self._report = report
         self._tasks: OrderedDict[int, _Task] = OrderedDict()
         self._unsolicited_cmd_sn: int | None = None  # of the task that last sent an unsolicited Data-Out
 
@@ -71,7 +73,8 @@ class TaskChecks:
         return task.stat_sn is None or serial_le(pdu.exp_stat_sn, task.stat_sn)
 
     def begin(self, pdu: Request) -> None:
-        task, previous = _Task(pdu.cmd_sn, pdu.immediate), self._tasks.pop(pdu.itt, None)
+        task = _Task(pdu.cmd_sn, pdu.immediate)
+        previous = self._tasks.pop(pdu.itt, None)
         if isinstance(pdu, ScsiCommandPdu):
             self._check_command(pdu, task)
         elif isinstance(pdu, TaskManagementRequestPdu):
@@ -88,7 +91,8 @@ class TaskChecks:
 
     def end(self, itt: int, stat_sn: int) -> None:
         if (task := self._tasks.get(itt)) is not None:
-            task.is_open, task.stat_sn = False, stat_sn
+            task.is_open = False
+            task.stat_sn = stat_sn
 
     def assume_aborted(self) -> None:
         """Permit the initiator to abandon the present tasks, because an abort ends a task without a response."""
@@ -114,7 +118,8 @@ class TaskChecks:
                 self._report(Rule.TASK_REFERENCE, "RefCmdSN", f"is {pdu.ref_cmd_sn} instead of {expected}")
 
     def _check_command(self, pdu: ScsiCommandPdu, task: _Task) -> None:
-        length, expected = len(pdu.data), pdu.expected_data_transfer_length
+        length = len(pdu.data)
+        expected = pdu.expected_data_transfer_length
         if (expected and not (pdu.read or pdu.write)) or (length and not pdu.write):
             self._report(Rule.COMMAND_FLAGS, "the direction", f"is missing for {length or expected} bytes")
         if expected and pdu.read and pdu.write and not pdu.ahs:
@@ -171,7 +176,8 @@ class TaskChecks:
 
     def _check_command_order(self, task: _Task) -> None:
         if task.is_open and not task.is_immediate:
-            last, self._unsolicited_cmd_sn = self._unsolicited_cmd_sn, task.cmd_sn
+            last = self._unsolicited_cmd_sn
+            self._unsolicited_cmd_sn = task.cmd_sn
             if last is not None and serial_lt(task.cmd_sn, last):
                 self._report(Rule.UNSOLICITED_DATA, "the data", f"of CmdSN {task.cmd_sn} follows that of CmdSN {last}")
 

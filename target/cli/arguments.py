@@ -73,7 +73,9 @@ def _split_words(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
 
     Options with a value, such as ``-a DIR``, may precede the words.
     """
-    words, rest, remaining = list[str](), list[str](), list(arguments)
+    words: list[str] = []
+    rest: list[str] = []
+    remaining = list(arguments)
     while remaining and (not words or (len(words) == 1 and words[0] in NOUNS)):
         argument = remaining.pop(0)
         if argument == "help":

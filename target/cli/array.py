@@ -80,7 +80,8 @@ async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultContro
 
 def parse_fault_control(options: argparse.Namespace, allows_faults: bool) -> FaultControl | None:
     """Return the settings of ``--fault-control`` with the token read, or None without it. Raises UserError."""
-    file, variable = options.fault_token_file, options.fault_token_env
+    file = options.fault_token_file
+    variable = options.fault_token_env
     label = "--fault-token-file" if variable is None else "--fault-token-env"
     source = None if file is None and variable is None else SecretSource(file, variable, label, " ")
     if options.fault_control is None:

@@ -35,7 +35,8 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
 
 
 def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tuple[str, ...]:
-    reads, writes = (unit.reads, unit.read_bytes), (unit.writes, unit.written_bytes)
+    reads = (unit.reads, unit.read_bytes)
+    writes = (unit.writes, unit.written_bytes)
     suffix = ""
     if before is not None and seconds > 0:
         suffix = "/s"

@@ -68,7 +68,8 @@ def _check_peer_release(config: ArrayConfig, metadata: MetadataStore) -> None:
     """Raise UserError if this version could not connect to the one that the peer last announced."""
     if (link := config.remote_copy) is None:
         return
-    own, other = Release(VERSION, VERSIONS), metadata.load_peer_release(link.peer_serial)
+    own = Release(VERSION, VERSIONS)
+    other = metadata.load_peer_release(link.peer_serial)
     if other is not None and not own.can_connect_to(other):
         peer = name_site(link.peer_site, link.peer_serial)
         fix = f"install the version of {peer} here"
@@ -129,7 +130,8 @@ class _ProbingStorage(Storage):
             import_system_module("rbd", f"rbd:{config.rbd}", "python3-rbd and python3-rados")
         path = None if config.file is None else base_directory(array) / config.file
         if path is None:
-            volume_id, size_bytes = "", self._assume_size_bytes(config, array)
+            volume_id = ""
+            size_bytes = self._assume_size_bytes(config, array)
         else:
             probe = partial(_probe_file, config, array, path, old_size_bytes or config.size_bytes, is_served)
             volume_id, size_bytes = await access_store(path, probe)

@@ -13,14 +13,17 @@ _TIMEOUT_SECONDS = 30.0
 _FIRST_LENGTH = 252
 """The first allocation length. Old disks evaluate only its low byte."""
 _MAX_LENGTH = 0xFFFC
-_CURRENT_PAGES, _CHANGEABLE_PAGES = "3f", "7f"
+_CURRENT_PAGES = "3f"
+_CHANGEABLE_PAGES = "7f"
 
 
 class DiskReader:
     """The reader of the disk that the user has named ``where``. ``notes`` collects the gaps in the result."""
 
     def __init__(self, executor: CommandExecutor, lun: int, where: str) -> None:
-        self._executor, self._lun, self._where = executor, lun, where
+        self._executor = executor
+        self._lun = lun
+        self._where = where
         self._rejected: set[str] = set()  # names from the command table
         self.notes: list[str] = []
 

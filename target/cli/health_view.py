@@ -64,7 +64,8 @@ def _format_snapshot_space(site: SiteSummary) -> str:
 
 def format_findings(health: Health) -> list[str]:
     """Return one line for each finding, followed by the suggested commands. Long lists are cut short."""
-    counts, rows = Counter[Kind](), []
+    counts = Counter[Kind]()
+    rows = []
     for finding in sorted(health.findings, key=lambda each: bool(each.volumes)):  # the causes, then their effects
         counts[finding.kind] += 1
         if counts[finding.kind] <= MAX_LINES_PER_KIND:

@@ -85,7 +85,8 @@ class SessionPairs(ScsiPairs):
 
 async def fetch_usage(session: IscsiSession, units: Sequence[PairUnit], args: argparse.Namespace) -> PairUsage:
     """Return the hosts and the unreplicated writes of the pairs. An array without management commands reports none."""
-    request, timeout = UsageRequest(tuple(unit.status.pair_name for unit in units)), args.timeout_seconds
+    request = UsageRequest(tuple(unit.status.pair_name for unit in units))
+    timeout = args.timeout_seconds
     with suppress(UserError):
         return await call_array(session, PAIR_USAGE, request, timeout)
     return PairUsage({}, {})

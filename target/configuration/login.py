@@ -41,7 +41,8 @@ class LoginConfig(Table, frozen=True, kw_only=True, rename="pascal"):
     """The bytes of data in a PDU that the target receives, 512 to 262144. Default: 262144."""
 
     def check(self) -> None:
-        first, maximum = self.first_burst_length, self.max_burst_length
+        first = self.first_burst_length
+        maximum = self.max_burst_length
         if first and maximum and first > maximum:  # §13.14
             where = self.origin if self.origin.is_option else f"{self.origin.source}: [login]"
             raise UserError(

@@ -81,7 +81,9 @@ def _override(table: _Table, values: Document, origin: Origin) -> _Table:
 
 def _override_login(login: LoginConfig, texts: Sequence[str]) -> LoginConfig:
     """Apply each ``--login KEY=VALUE``. The last value of a key applies, but all must be valid."""
-    keys, values, origin = list_keys(LoginConfig), Document(), Origin("--login", option_names={})
+    keys = list_keys(LoginConfig)
+    values = Document()
+    origin = Origin("--login", option_names={})
     for text in texts:
         name, _, value = text.partition("=")
         if name not in keys:
@@ -163,7 +165,8 @@ def list_volume_settings() -> dict[str, Key]:
 def _split_volume_option(text: str, where: str) -> Document:
     """Return the settings by key. The size comes first without a name, and ``thin`` and ``full`` are flags."""
     settings = list_volume_settings()
-    items, values = text.split(","), Document()
+    items = text.split(",")
+    values = Document()
     if (first := settings.get(items[0].partition("=")[0])) is None or first.kind is bool:
         values["size"] = items.pop(0)
     for item in items:
@@ -209,7 +212,8 @@ def _read_by_tag(texts: Sequence[str] | None, option: str, key: str) -> dict[int
     for text in texts or ():
         address, tag = _split_tag(text, option)
         addresses[tag].append(address)
-    keys, origin = list_keys(PortalGroupConfig), Origin(option_names={key: option})
+    keys = list_keys(PortalGroupConfig)
+    origin = Origin(option_names={key: option})
     return {tag: read_keys(keys, {"tag": tag, key: each}, origin) for tag, each in addresses.items()}
 
 

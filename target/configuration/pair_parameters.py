@@ -101,11 +101,14 @@ def _describe_missing_pair(source: str, name: str, stored: StoredPair) -> UserEr
 
 
 def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, stored: StoredPair) -> UserError | None:
-    pair, volume, original = config.pairs[pair_number], config.volumes[volume_number], stored.parameters
+    pair = config.pairs[pair_number]
+    volume = config.volumes[volume_number]
+    original = stored.parameters
     size_bytes = min(volume.size_bytes or original.size_bytes, original.size_bytes)  # a volume may grow
     current = configured_parameters(config, pair, volume, original.volume, size_bytes)
     for key, field in PAIR_KEYS.items():
-        value, expected = getattr(current, field), getattr(original, field)
+        value = getattr(current, field)
+        expected = getattr(original, field)
         if value != expected:
             location = key.replace("volumes", f"volumes[{volume_number}]").replace("pairs", f"pairs[{pair_number}]")
             return UserError(

@@ -85,7 +85,8 @@ def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:
 def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) -> None:
     """Raise UserError if the pairs contradict each other or their volumes."""
     check_unique(pairs, "name")
-    by_name, paired = {volume.name: volume for volume in volumes}, set[str]()
+    by_name = {volume.name: volume for volume in volumes}
+    paired: set[str] = set()
     groups: dict[str, list[PairConfig]] = defaultdict(list)
     for pair in pairs:
         where = f"{pair.origin.label('volume')} = {pair.volume!r}"

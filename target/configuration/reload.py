@@ -167,7 +167,8 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
 
 def describe_changes(old: ArrayConfig, new: ArrayConfig) -> list[str]:
     """Return one line for each added or removed section and each changed key, such as ``volume db: added``."""
-    before, after = dict(_label_tables(config_document(old))), dict(_label_tables(config_document(new)))
+    before = dict(_label_tables(config_document(old)))
+    after = dict(_label_tables(config_document(new)))
     lines = [f"{label}: removed" for label in before if label not in after]
     for label, table in after.items():
         if label not in before:

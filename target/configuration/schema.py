@@ -132,7 +132,8 @@ class Table(FrozenStruct, frozen=True, kw_only=True):
         """Return the location that the key ``NAME_file`` or ``NAME_env`` gives, or ``NAME_value``, or else None."""
         if (value := getattr(self, f"{name}_value", None)) is not None:
             return SecretSource(key_label=str(self.origin), value=value)
-        file, variable = getattr(self, f"{name}_file"), getattr(self, f"{name}_env", None)
+        file = getattr(self, f"{name}_file")
+        variable = getattr(self, f"{name}_env", None)
         if file is None and variable is None:
             return None
         return SecretSource(file, variable, self.origin.label(f"{name}_env" if file is None else f"{name}_file"))
@@ -212,7 +213,8 @@ def read_keys(keys: Mapping[str, Key], values: Document, origin: Origin) -> dict
 
 
 def _read_value(key: Key, value: Any, origin: Origin) -> Any:
-    label, converted = origin.label(key.name), key.find(Converted)
+    label = origin.label(key.name)
+    converted = key.find(Converted)
     if key.kind is list and isinstance(value, dict):  # a common TOML mistake
         raise UserError(f"{origin.label(f'[{key.name}]')} must be written with two brackets, [[{key.name}]]")
     if not (origin.is_option and converted):  # an option's value is text, which the key's own parser describes best
@@ -288,7 +290,8 @@ def write_value(key: Key, value: Any) -> Any:
 def list_fixed_changes(old: _Table, new: _Table) -> Iterator[Key]:
     """Yield the keys that differ although a reload may not change them, and the sections that contain such a key."""
     for key in list_keys(type(old)).values():
-        before, after = getattr(old, key.attribute), getattr(new, key.attribute)
+        before = getattr(old, key.attribute)
+        after = getattr(new, key.attribute)
         if RELOADABLE in key.markers or before == after:
             continue
         if key.section is None or any(list_fixed_changes(before, after)):

@@ -78,7 +78,8 @@ async def keep_equivalent_paths(old: ArrayConfig, new: ArrayConfig) -> ArrayConf
 async def _is_path_alias(old: ArrayConfig, before: str | None, new: ArrayConfig, after: str | None) -> bool:
     if before is None or after is None or before == after:
         return False
-    old_path, new_path = base_directory(old) / before, base_directory(new) / after
+    old_path = base_directory(old) / before
+    new_path = base_directory(new) / after
     try:
         status = await access_store(old_path, old_path.stat)
         return os.path.samestat(status, await access_store(new_path, new_path.stat))

@@ -216,7 +216,9 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         return {"lun": position, "ldev": position + 1}
 
     def check(self) -> None:
-        label, block, physical = self.origin.label, self.block_length, self.physical_block_length
+        label = self.origin.label
+        block = self.block_length
+        physical = self.physical_block_length
         # READ CAPACITY(16) reports the physical block length as an exponent (SBC-3 5.16.2).
         if physical is not None and (physical & (physical - 1) or not block <= physical <= MAX_PHYSICAL_BLOCK_BYTES):
             raise UserError(

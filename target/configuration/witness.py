@@ -38,7 +38,8 @@ def parse_endpoint(value: object, where: str) -> WitnessEndpoint:
         url = urlsplit(text)
         port = url.port or DEFAULT_PORT
     except ValueError:
-        url, port = urlsplit(""), 0
+        url = urlsplit("")
+        port = 0
     if url.scheme not in ("http", "https") or not url.hostname or url.path.strip("/") or url.query:
         raise UserError(
             f"{where}: {text!r} is not the URL of an etcd member (http://HOST:{DEFAULT_PORT}, or https)",
@@ -79,7 +80,8 @@ class WitnessConfig(Table, frozen=True, kw_only=True):
         return self.find_secret("password")
 
     def check(self) -> None:
-        label, spell = self.origin.label, self.origin.spell
+        label = self.origin.label
+        spell = self.origin.spell
         if not 0 < len(self.endpoints) <= MAX_ENDPOINTS:
             raise UserError(f"{label('endpoints')} must name 1 to {MAX_ENDPOINTS} members of an etcd cluster")
         if (self.certificate_file is None) != (self.private_key_file is None):

@@ -63,7 +63,8 @@ class CommandLog:
 
 def describe_command(name: str, arguments: JsonObject) -> str:
     """Return a command with the arguments that cannot be secret: ``volume add db (size 1G, active/active)``."""
-    subject, options = arguments.get("name"), []
+    subject = arguments.get("name")
+    options = []
     for key, value in arguments.items():
         items = value if isinstance(value, list) else [value]
         if value is True:

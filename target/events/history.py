@@ -49,7 +49,8 @@ RECORDED_LOGGERS = tuple(
 CLOSE_TIMEOUT_SECONDS = 1.0
 """How long a shutdown waits for the last events to be written."""
 _CLOSE_POLL_SECONDS = 0.002
-_STOPPED, _START_FAILED = "array stopped", "array failed to start"
+_STOPPED = "array stopped"
+_START_FAILED = "array failed to start"
 
 _current: ContextVar["EventHistory | None"] = ContextVar("history", default=None)
 
@@ -131,7 +132,8 @@ class EventLog:
             if len(self._events) > MAX_EVENTS:
                 events = list(self._events.values())
                 kept = thin_out(events[:-RECENT_EVENTS], OLDER_EVENTS) + events[-RECENT_EVENTS:]
-                self._events, self._needs_rewrite = {each.id: each for each in kept}, True
+                self._events = {each.id: each for each in kept}
+                self._needs_rewrite = True
             if self._path is not None and self._writer is None:
                 with suppress(RuntimeError):  # out of threads; the next event tries again
                     writer = threading.Thread(target=self._run_writer, args=(self._path,), name="events", daemon=True)
@@ -157,9 +159,12 @@ class EventLog:
                 if has_failed:
                     self._changed.wait_for(lambda: self._is_closed, RETRY_SECONDS)
                 self._changed.wait_for(lambda: self._is_closed or self._unwritten or self._needs_rewrite)
-                is_last, is_rewrite, count = self._is_closed, self._needs_rewrite, self._unwritten
+                is_last = self._is_closed
+                is_rewrite = self._needs_rewrite
+                count = self._unwritten
                 events = self.events if is_rewrite else self.list_latest(count)
-                self._needs_rewrite, self._unwritten = False, 0
+                self._needs_rewrite = False
+                self._unwritten = 0
             try:
                 if events:
                     (_replace_file if is_rewrite else _append_to_file)(path, events)

@@ -73,7 +73,8 @@ class RequestHistory:
 
     def begin(self, request: ReceivedRequest, cdb: bytes = b"") -> RequestRecord:
         """Add a record for a request that has just arrived."""
-        (kind, name, action, _, _), (lba, blocks) = request.type, next(iter(request.ranges), (None, None))
+        kind, name, action, _, _ = request.type
+        lba, blocks = next(iter(request.ranges), (None, None))
         record = RequestRecord(
             kind, name, action, request.initiator_name, request.port, request.lun, self._clock(), cdb, lba, blocks
         )
@@ -82,5 +83,6 @@ class RequestHistory:
 
     def end(self, record: RequestRecord, status: IntEnum | None, sense: bytes = b"") -> None:
         """Complete a record. ``status`` is None if no response is sent."""
-        record.status, record.sense = status, Sense(sense) if sense else None
+        record.sense = Sense(sense) if sense else None
+        record.status = status
         record.duration = self._clock() - record.time

@@ -147,7 +147,8 @@ class LinkProxy:
             await asyncio.gather(*pumps, return_exceptions=True)
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
-        clock, busy_until = asyncio.get_running_loop().time, 0.0
+        clock = asyncio.get_running_loop().time
+        busy_until = 0.0
         while data := await reader.read(_LIMITED_READ_BYTES if self.bytes_per_second else _READ_BYTES):
             if self.bytes_per_second:
                 busy_until = max(busy_until, clock() - _BURST_SECONDS) + len(data) / self.bytes_per_second

@@ -122,7 +122,8 @@ class TargetChap:
         if algorithm is None:
             raise _auth_failure("the initiator offers no supported CHAP algorithm")
         self._challenge = self._challenges.issue(challenge_length(algorithm))
-        self._algorithm, self._identifier = algorithm, self._challenges.new_identifier()
+        self._identifier = self._challenges.new_identifier()
+        self._algorithm = algorithm
         return [
             ("CHAP_A", str(int(algorithm))),
             ("CHAP_I", str(self._identifier)),

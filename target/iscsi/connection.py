@@ -193,7 +193,8 @@ class Connection:
 
         Return the number of bytes consumed and the responses to send, like :meth:`FastPath.process`.
         """
-        tasks, fast_path = self._tasks, self.fast_path
+        tasks = self._tasks
+        fast_path = self.fast_path
         if fast_path is None:
             return 0, ()
         fast_path.partial_pdu_bytes = 0
@@ -243,7 +244,8 @@ class Connection:
 
     def next_events(self) -> list[Event]:
         """Return the pending events, including queued commands for which buffer space is now available."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         if self._tasks is not None and self.phase is Phase.FULL_FEATURE:
             events.extend(self._tasks.next_commands())
         return events
@@ -403,7 +405,9 @@ class Connection:
         self._stream.max_data_segment_length = parameters.max_recv_data_segment_length
         self._stream.header_digest = self._outgoing.header_digest = parameters.header_digest
         self._stream.data_digest = self._outgoing.data_digest = parameters.data_digest
-        discovery, nexus, visible = self._login.is_discovery, self._login.nexus, self._login.is_target_visible
+        discovery = self._login.is_discovery
+        nexus = self._login.nexus
+        visible = self._login.is_target_visible
         self._login.close()
         self._text = TextPhase(self._target, self._local_address, parameters, discovery, self._limits, visible)
         if nexus is not None:
@@ -416,7 +420,8 @@ class Connection:
 
     def open_fast_path(self, units: FastPathProvider, response_buffer: memoryview, callbacks: BatchCallbacks) -> None:
         """Create the fast path that :meth:`run_fast_path` uses. Has no effect in a discovery session."""
-        parameters, tasks = self._login.parameters, self._tasks
+        parameters = self._login.parameters
+        tasks = self._tasks
         if tasks is not None:
             max_read_bytes = min(parameters.initiator_max_recv_data_segment_length, parameters.max_burst_length)
             new_batch = partial(CommandBatch, self, tasks, callbacks)
@@ -598,7 +603,8 @@ class Connection:
         elif pdu.reason == LogoutReason.CLOSE_CONNECTION and pdu.cid != self._login.cid:
             self._send_logout_response(LogoutResponse.CID_NOT_FOUND, pdu.itt)
         else:
-            self.phase, self._logout_itt = Phase.LOGGING_OUT, pdu.itt
+            self.phase = Phase.LOGGING_OUT
+            self._logout_itt = pdu.itt
             self._login_deadline = self._last_received + self._limits.login_timeout
             self._events.append(LogoutReceived(is_requested=self._logout_deadline is not None))
 

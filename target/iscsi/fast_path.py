@@ -41,7 +41,8 @@ _unpack_command_16: Final = Struct(">BB2xI8s4IBBQIBB").unpack_from
 _CDB_OFFSET: Final = 32
 _COMMAND: Final = int(Opcode.SCSI_COMMAND)
 _SN_MASK: Final = 0xFFFFFFFF
-_pack_data_in, _pack_response = GOOD_DATA_IN_BHS.pack_into, GOOD_RESPONSE_BHS.pack_into
+_pack_data_in = GOOD_DATA_IN_BHS.pack_into
+_pack_response = GOOD_RESPONSE_BHS.pack_into
 
 # The kind of a run is the flags byte that its commands must have. Plain ints, because enums are slow.
 _FLUSH: Final = FINAL | int(TaskAttribute.SIMPLE)
@@ -129,10 +130,12 @@ class FastPath:
         general path. If :meth:`detach` is called during a stalled write, all bytes count as consumed and no responses
         are returned.
         """
-        outgoing, window = self._outgoing, self._outgoing.window
+        outgoing = self._outgoing
+        window = self._outgoing.window
         max_cmd_sn = window.max_cmd_sn
         runs, consumed = self._parse_eligible(received, max_cmd_sn)
-        self._response_end, self._credit = 0, max_cmd_sn - outgoing.stat_sn
+        self._response_end = 0
+        self._credit = max_cmd_sn - outgoing.stat_sn
         for unit, kind, commands in runs:
             window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK
             waiting = commands
@@ -173,11 +176,18 @@ class FastPath:
 
     def _read_now(self, received: memoryview, unit: FastPathUnit, commands: list[ParsedCommand]) -> list[ParsedCommand]:
         """Read into the response buffer, with one operation for adjacent commands. Return those that must wait."""
-        buffer, end, stat_sn, credit = self._response_buffer, self._response_end, self._outgoing.stat_sn, self._credit
-        exp_cmd_sn, lun = self._outgoing.window.exp_cmd_sn, bytes(received[commands[0][0] + 8 : commands[0][0] + 16])
+        buffer = self._response_buffer
+        end = self._response_end
+        stat_sn = self._outgoing.stat_sn
+        credit = self._credit
+        exp_cmd_sn = self._outgoing.window.exp_cmd_sn
+        lun = bytes(received[commands[0][0] + 8 : commands[0][0] + 16])
         places: list[memoryview] = []
         waiting: list[ParsedCommand] = []
-        first, first_end, count, readv_now = 0, end, len(commands), unit.volume.readv_now
+        first = 0
+        first_end = end
+        count = len(commands)
+        readv_now = unit.volume.readv_now
         for following, (_, itt, offset, length) in enumerate(commands, 1):
             _pack_data_in(
                 buffer, end, GOOD_DATA_IN, length, lun, itt, RESERVED_TAG,
@@ -188,22 +198,32 @@ class FastPath:
             if following == count or commands[following][2] != offset + length:
                 if not readv_now(commands[first][2], places):
                     waiting += commands[first:following]
-                    end, stat_sn = first_end, stat_sn - len(places)
-                first, first_end, places = following, end, []
-        self._response_end, self._outgoing.stat_sn = end, stat_sn & _SN_MASK
+                    end = first_end
+                    stat_sn = stat_sn - len(places)
+                first = following
+                first_end = end
+                places = []
+        self._response_end = end
+        self._outgoing.stat_sn = stat_sn & _SN_MASK
         return waiting
 
     def _respond_to_writes(self, commands: list[ParsedCommand]) -> None:
-        buffer, end, stat_sn, credit = self._response_buffer, self._response_end, self._outgoing.stat_sn, self._credit
+        buffer = self._response_buffer
+        end = self._response_end
+        stat_sn = self._outgoing.stat_sn
+        credit = self._credit
         exp_cmd_sn = self._outgoing.window.exp_cmd_sn
         for _, itt, _, _ in commands:
             _pack_response(buffer, end, GOOD_RESPONSE, itt, stat_sn, exp_cmd_sn, (stat_sn + credit + 1) & _SN_MASK)
-            end, stat_sn = end + BHS_LENGTH, (stat_sn + 1) & _SN_MASK
-        self._response_end, self._outgoing.stat_sn = end, stat_sn
+            end = end + BHS_LENGTH
+            stat_sn = (stat_sn + 1) & _SN_MASK
+        self._response_end = end
+        self._outgoing.stat_sn = stat_sn
 
     def _finish(self, received: memoryview) -> Sequence[Buffer]:
         """Submit the deferred commands, in one batch for each unit and kind. Return the responses of the others."""
-        deferred, self._deferred = self._deferred, {}
+        deferred = self._deferred
+        self._deferred = {}
         if deferred:
             received = memoryview(received.tobytes())  # the buffer is reused; all batches share this copy
         for (unit, kind), commands in deferred.items():
@@ -230,11 +250,15 @@ class FastPath:
 
     def _parse_eligible(self, received: memoryview, max_cmd_sn: int) -> tuple[list[_Run], int]:
         """Parse the eligible commands at the start of ``received``. Return their runs and their length in bytes."""
-        outstanding, exp_cmd_sn = self._outstanding, self._outgoing.window.exp_cmd_sn
+        outstanding = self._outstanding
+        exp_cmd_sn = self._outgoing.window.exp_cmd_sn
         credit = (max_cmd_sn - exp_cmd_sn) & _SN_MASK
         position = count = last_kind = self.partial_pdu_bytes = 0
-        end, space, used_tags = len(received), len(self._response_buffer), outstanding.copy_tags()
-        last_lun, unit = b"", None
+        end = len(received)
+        space = len(self._response_buffer)
+        used_tags = outstanding.copy_tags()
+        last_lun = b""
+        unit = None
         units: dict[bytes, FastPathUnit | None] = {}
         runs: list[_Run] = []
         commands: list[ParsedCommand] = []
@@ -252,7 +276,9 @@ class FastPath:
             if lun != last_lun:
                 if lun not in units:
                     units[lun] = self._units.fast_path_unit(outstanding.nexus, decode_lun(lun))
-                last_lun, unit, last_kind = lun, units[lun], 0
+                last_lun = lun
+                unit = units[lun]
+                last_kind = 0
             if unit is None or opcode != _COMMAND or flags != kind or group or control or itt in used_tags:
                 break
             if cmd_sn != (exp_cmd_sn + count) & _SN_MASK or count > credit or lba + (blocks or 1) > unit.block_count:
@@ -279,11 +305,13 @@ class FastPath:
                     self.partial_pdu_bytes = BHS_LENGTH + lengths
                     break
             if kind != last_kind:
-                last_kind, commands = kind, []
+                last_kind = kind
+                commands = []
                 runs.append((unit, kind, commands))
             commands.append((position, itt, lba * unit.block_length, expected))
             used_tags.add(itt)
-            position, count = position + BHS_LENGTH + lengths, count + 1
+            position = position + BHS_LENGTH + lengths
+            count = count + 1
         else:
             self.partial_pdu_bytes = BHS_LENGTH if position < end else 0
         self.command_count = count
@@ -301,7 +329,8 @@ def _list_writes(received: memoryview, commands: list[ParsedCommand]) -> Writes:
             merged.append(data)
         else:
             if merged:
-                writes[-1], merged = (writes[-1][0], b"".join([writes[-1][1], *merged])), []
+                writes[-1] = (writes[-1][0], b"".join([writes[-1][1], *merged]))
+                merged = []
             writes.append((offset, data))
         next_offset = offset + length
     if merged:

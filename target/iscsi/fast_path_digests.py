@@ -68,7 +68,8 @@ class DigestFastPath:
         """Return a copy, without digests, of the leading SCSI Command PDUs that are complete and undamaged."""
         parts: list[memoryview] = []
         position = stripped_bytes = self.partial_pdu_bytes = 0
-        end, header_length = len(received), BHS_LENGTH + self._header_digest_bytes
+        end = len(received)
+        header_length = BHS_LENGTH + self._header_digest_bytes
         self._wire_offsets = wire_offsets = {0: 0}
         while position < end:
             data = position + header_length
@@ -94,17 +95,20 @@ class DigestFastPath:
                 if self._data_digest_bytes and checksum.crc32c(segment) != _unpack_digest(received, data + length)[0]:
                     break
                 parts.append(segment)
-            position, stripped_bytes = pdu_end, stripped_bytes + BHS_LENGTH + length
+            position = pdu_end
+            stripped_bytes = stripped_bytes + BHS_LENGTH + length
             wire_offsets[stripped_bytes] = position
         return memoryview(b"".join(parts))[:stripped_bytes]
 
     def _add_digests(self, responses: Sequence[Buffer]) -> Sequence[Buffer]:
         buffers: list[Buffer] = []
         for pdus in responses:
-            position, pdus = 0, memoryview(pdus)
+            position = 0
+            pdus = memoryview(pdus)
             while position < len(pdus):
                 (length,) = _unpack_lengths(pdus, position)
-                header, data = pdus[position : position + BHS_LENGTH], position + BHS_LENGTH
+                header = pdus[position : position + BHS_LENGTH]
+                data = position + BHS_LENGTH
                 buffers.append(header)
                 if self._header_digest_bytes:
                     buffers.append(checksum.crc32c(header).to_bytes(DIGEST_LENGTH, "little"))

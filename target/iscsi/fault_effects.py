@@ -50,7 +50,8 @@ class RequestFaults:
         if self._is_login_unanswered:  # this PDU would overtake the first one, and so evade the fault
             self._connection.end("PDU received before the Login Response")
             return True
-        faults, request = self._faults, None
+        faults = self._faults
+        request = None
         if faults.active or faults.history is not None:
             request = self._describe(raw)
         self._has_seen_login = True
@@ -81,7 +82,8 @@ class RequestFaults:
 
     def _describe(self, raw: RawPdu) -> ReceivedRequest | None:
         """Return the request that a PDU begins, or None if faults do not apply to the PDU."""
-        port, lun = self._driver.portal_group_tag, None
+        port = self._driver.portal_group_tag
+        lun = None
         if raw.opcode == Opcode.LOGIN_REQUEST and not self._has_seen_login:
             keys = _parse_leniently(bytes(raw.data))
             name = keys.get("InitiatorName", "")

@@ -146,7 +146,8 @@ class LoginNegotiation:
         self._text += bytes(request.data)
         if request.cont:
             return LoginResponsePdu(csg=stage, isid=self.isid, tsih=self.tsih, itt=request.itt)
-        pairs, self._text = parse_text(self._text), b""
+        pairs = parse_text(self._text)
+        self._text = b""
         answers = self._build_declarations(stage, pairs)
         self._check_stage(stage)
         chap_keys = {key: pairs.pop(key) for key in CHAP_KEYS if key in pairs}
@@ -211,7 +212,8 @@ class LoginNegotiation:
         """Release the CHAP challenge and the negotiation text, which are not needed after the login."""
         if self._chap is not None:
             self._chap.close()
-        self._text, self._seen = b"", {}
+        self._text = b""
+        self._seen = {}
 
     def recheck_access(self, luns: Collection[int]) -> bool:
         """Apply the current access rules. Return False if they revoke access that the initiator had.
@@ -252,7 +254,9 @@ class LoginNegotiation:
                 f"initiator requires iSCSI version {request.version_min} or higher", LoginStatus.UNSUPPORTED_VERSION
             )
         if self._stage is None:
-            self.isid, self.tsih, self.cid = request.isid, request.tsih, request.cid
+            self.isid = request.isid
+            self.tsih = request.tsih
+            self.cid = request.cid
             if request.csg in (Stage.SECURITY_NEGOTIATION, Stage.LOGIN_OPERATIONAL_NEGOTIATION):
                 self._stage = Stage(request.csg)
         elif (self.isid, self.tsih, self.cid) != (request.isid, request.tsih, request.cid):
@@ -490,7 +494,8 @@ class LoginPhase:
         """Send the final Login Response with the new session's TSIH."""
         assert self._last_response is not None
         self._send(self._last_response, tsih)
-        self._last_response, self.status = None, LoginStatus.SUCCESS
+        self._last_response = None
+        self.status = LoginStatus.SUCCESS
 
     def reject(self, status: int, reason: str) -> ConnectionEnded:
         """Fail a fully negotiated login with ``status`` (a LoginStatus) and return the resulting event."""

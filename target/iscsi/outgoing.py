@@ -71,6 +71,7 @@ class SendQueue:
             self._header_crc = self._data_crc = crc32c
 
     def take(self) -> list[Sendable]:
-        buffers, self._buffers = self._buffers, []
+        buffers = self._buffers
+        self._buffers = []
         self.queued_bytes = 0
         return buffers

@@ -207,7 +207,9 @@ class OutstandingCommands:
     def begin(self, raw: RawPdu) -> None:
         """Accept the next SCSI Command PDU in CmdSN order. Raises RemoteProtocolError with a RejectReason."""
         command = OutstandingCommand(raw, self.nexus)
-        itt, flags, length = command.itt, command.flags, len(raw.data)
+        itt = command.itt
+        flags = command.flags
+        length = len(raw.data)
         if itt in self:
             raise RemoteProtocolError(f"ITT {itt:08X}h is in use", RejectReason.TASK_IN_PROGRESS)
         if itt == RESERVED_TAG or (length and not flags & WRITE):
@@ -279,7 +281,9 @@ class OutstandingCommands:
         """Send GOOD status for each of ``tags``. For reads, ``data_in`` has the data of each, which fits one PDU."""
         outgoing = self._outgoing
         pdus: list[Buffer] = []
-        exp_cmd_sn, max_cmd_sn, stat_sn = outgoing.window.exp_cmd_sn, outgoing.window.max_cmd_sn, outgoing.stat_sn
+        exp_cmd_sn = outgoing.window.exp_cmd_sn
+        max_cmd_sn = outgoing.window.max_cmd_sn
+        stat_sn = outgoing.stat_sn
         for index, tag in enumerate(tags):
             if data_in is None:
                 pdus.append(GOOD_RESPONSE_BHS.pack(GOOD_RESPONSE, tag, stat_sn, exp_cmd_sn, max_cmd_sn))
@@ -309,11 +313,13 @@ class OutstandingCommands:
         self._can_zero_copy = False
         for command in self._commands.values():
             command.task.can_zero_copy = False
-        last, self._last_zero_copy_stat_sn = self._last_zero_copy_stat_sn, None
+        last = self._last_zero_copy_stat_sn
+        self._last_zero_copy_stat_sn = None
         return last is not None and not serial_lt(last, int.from_bytes(raw.bhs[28:32]))
 
     def _begin_transfer(self, command: OutstandingCommand) -> None:
-        immediate, command.task.data_out = command.task.data_out, b""
+        immediate = command.task.data_out
+        command.task.data_out = b""
         transfer = command.transfer = WriteTransfer(
             command.expected_length,
             self._parameters,
@@ -406,7 +412,10 @@ class OutstandingCommands:
         One call stops after ``_MAX_BATCH_BYTES`` of Data-In, so that responses are sent in between.
         """
         started: list[OutstandingCommand] = []
-        ready, limits, usage, batch = self._ready, self._limits, self._buffer_usage, 0
+        ready = self._ready
+        limits = self._limits
+        usage = self._buffer_usage
+        batch = 0
         while ready and batch < _MAX_BATCH_BYTES and not self.is_writing_paused:
             command = ready[0]
             length = command.reserved_bytes
@@ -430,15 +439,19 @@ class OutstandingCommands:
         """Send the command's Data-In and status, unless it has already ended, and free its resources."""
         if not self._end(command):
             return
-        outgoing, status = self._outgoing, outcome.status
+        outgoing = self._outgoing
+        status = outcome.status
         data: Sendable = outcome.data_in if outcome.file_range is None else outcome.file_range
-        window, flags, expected = outgoing.window, command.flags, command.expected_length
+        window = outgoing.window
+        flags = command.flags
+        expected = command.expected_length
         available = len(data)
         transfer = outcome.transfer_length_bytes
         if transfer < available or (status is not _GOOD and not flags & WRITE):
             transfer = available
         residual_flag, count = (0, 0) if transfer == expected else compute_residual(expected, transfer)
-        data_pdus, sense = 0, outcome.sense
+        data_pdus = 0
+        sense = outcome.sense
         if available and command.reserved_bytes:
             collapsed = status is _GOOD and not sense
             if available > expected:
@@ -454,7 +467,8 @@ class OutstandingCommands:
             # libiscsi's test suite expects GOOD for such a read. A write must fail, or it would look successful.
             residual_flag, count = compute_residual(expected, 0)
             if not available:
-                status, sense = ScsiStatus.CHECK_CONDITION, _WRONG_DIRECTION_SENSE
+                status = ScsiStatus.CHECK_CONDITION
+                sense = _WRONG_DIRECTION_SENSE
         segment = sense_segment(sense) if sense else b""
         outgoing.send_raw(
             scsi_response_bhs(
@@ -472,8 +486,11 @@ class OutstandingCommands:
         PDUs are limited by the initiator's MaxRecvDataSegmentLength and sequences by MaxBurstLength. With
         ``with_status``, the last PDU carries GOOD status (§11.7.3).
         """
-        outgoing, itt, lun = self._outgoing, command.itt, command.lun_field
-        exp_cmd_sn, max_cmd_sn = outgoing.window.exp_cmd_sn, outgoing.window.max_cmd_sn
+        outgoing = self._outgoing
+        itt = command.itt
+        lun = command.lun_field
+        exp_cmd_sn = outgoing.window.exp_cmd_sn
+        max_cmd_sn = outgoing.window.max_cmd_sn
         segment_length = self._parameters.initiator_max_recv_data_segment_length
         burst_length = self._parameters.max_burst_length
         length = len(data)
@@ -481,9 +498,13 @@ class OutstandingCommands:
         while offset < length:
             burst_end = min((offset // burst_length + 1) * burst_length, length)
             end = min(offset + segment_length, burst_end)
-            flags, stat_sn, count = FINAL if end == burst_end else 0, 0, 0
+            flags = FINAL if end == burst_end else 0
+            stat_sn = 0
+            count = 0
             if with_status and end == length:
-                flags, stat_sn, count = flags | STATUS_PRESENT | residual_flag, outgoing.take_stat_sn(), residual_count
+                flags = flags | STATUS_PRESENT | residual_flag
+                stat_sn = outgoing.take_stat_sn()
+                count = residual_count
             bhs = data_in_bhs(
                 flags, end - offset, lun, itt, stat_sn, exp_cmd_sn, max_cmd_sn, data_sn, offset, count
             )  # fmt: skip

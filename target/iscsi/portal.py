@@ -43,7 +43,8 @@ _SOLE_SENDER_RECEIVES = 64
 FIRST_BURST_BY_CONNECTIONS = ((128, 262144), (512, 65536), (4096, 8192))
 # Shutdown waits in seconds: for requested logouts, for running commands, and for tasks that hang even after their
 # connection is aborted. The array must exit within 2 s of a signal.
-GRACEFUL_STOP_SECONDS, IMMEDIATE_STOP_SECONDS = (1.0, 0.4, 0.2), (0.0, 1.0, 0.5)
+GRACEFUL_STOP_SECONDS = (1.0, 0.4, 0.2)
+IMMEDIATE_STOP_SECONDS = (0.0, 1.0, 0.5)
 
 
 class AdminConnection(PortalConnection):
@@ -131,7 +132,8 @@ class IscsiPortal:
         The caller then busy-polls that connection's socket, because no other initiator is active.
         """
         if connection is not self._last_sender:
-            self._last_sender, self._consecutive_receives = connection, 0
+            self._last_sender = connection
+            self._consecutive_receives = 0
         self._consecutive_receives += 1
         return self._consecutive_receives > _SOLE_SENDER_RECEIVES
 
@@ -181,7 +183,8 @@ class IscsiPortal:
 
     async def start_unix_socket(self, path: Path) -> None:
         """Listen on the Unix socket at ``path``, as part of the first portal group. A failure is only logged."""
-        tag, loop = min(self.groups), asyncio.get_running_loop()
+        tag = min(self.groups)
+        loop = asyncio.get_running_loop()
         try:
             listener = bind_private_socket(path)
         except OSError as error:

@@ -49,7 +49,8 @@ class TaskManagementRequests:
         self._itts.add(pdu.itt)
         if pdu.function not in _FUNCTIONS:
             return TaskFunctionResponse.NOT_SUPPORTED
-        function, lun = TaskFunction(pdu.function), lun_from_bytes(pdu.lun)
+        function = TaskFunction(pdu.function)
+        lun = lun_from_bytes(pdu.lun)
         if function is TaskFunction.TASK_REASSIGN:
             return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
         if function is TaskFunction.ABORT_TASK and self._abort_queued_task(pdu, lun, tasks, deliver):

@@ -83,8 +83,13 @@ class TextPhase:
 
     def _begin(self, itt: int) -> None:
         """Discard the current negotiation and start one with ``itt``, or none if ``itt`` is the reserved tag."""
-        self._itt, self._text, self._request_count, self._response, self._is_responding = itt, b"", 0, b"", False
-        self._seen, self._declared_length = set(), None
+        self._itt = itt
+        self._text = b""
+        self._request_count = 0
+        self._response = b""
+        self._is_responding = False
+        self._seen = set()
+        self._declared_length = None
 
     def _abort_negotiation(self, reason: str) -> RemoteProtocolError:
         """Reset the negotiation, as a Reject requires (§6.4), and return the error to raise."""
@@ -97,11 +102,14 @@ class TextPhase:
 
     def _next_segment(self, final: bool) -> tuple[bool, bool, int, bytes]:
         limit = self._parameters.initiator_max_recv_data_segment_length
-        piece, self._response = self._response[:limit], self._response[limit:]
+        piece = self._response[:limit]
+        self._response = self._response[limit:]
         if self._response:
             return False, True, self._next_ttt(), piece
         if not final:  # the initiator keeps the negotiation open (§6.4)
-            self._text, self._request_count, self._is_responding = b"", 0, False
+            self._text = b""
+            self._request_count = 0
+            self._is_responding = False
             return False, False, self._next_ttt(), piece
         if self._declared_length is not None:
             self._parameters.initiator_max_recv_data_segment_length = self._declared_length

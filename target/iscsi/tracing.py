@@ -40,7 +40,8 @@ class Trace:
 
     def __init__(self, destinations: Iterable[str], checks: CheckResults | None, find_disk: FindDisk) -> None:
         """Create the capture files. Raises UserError if one cannot be written."""
-        self.checks, self.find_disk = checks, find_disk
+        self.checks = checks
+        self.find_disk = find_disk
         self.logs_commands = TRACE_CDB in destinations
         self.files = [_new_capture(Path(destination)) for destination in destinations if destination != TRACE_CDB]
 
@@ -83,7 +84,8 @@ class TracedConnection(PortalConnection):
             self._begin = self._begin_traced
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        client, server = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        client = transport.get_extra_info("peername")
+        server = transport.get_extra_info("sockname")
         if self._trace.files and client and server:
             self._tcp_stream = TcpConversation(client[:2], (server[0], ISCSI_PORT))  # Wireshark detects iSCSI by port
             self._trace.write(self._tcp_stream.handshake())

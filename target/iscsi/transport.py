@@ -97,7 +97,8 @@ class SessionPing:
         if self._ended is None:
             if last_received() < self._sent_at:
                 return False  # silent since the previous ping; waiting again would only block the replication link
-            self._ended, self._sent_at = asyncio.Event(), asked_at
+            self._ended = asyncio.Event()
+            self._sent_at = asked_at
             loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended)
             send()
         if self._ended is not None:
@@ -112,13 +113,15 @@ class SessionPing:
 
     def end(self, *, is_answered: bool = False) -> None:
         """Wake the callers, because the reply has arrived or the connection has ended."""
-        reply, self._reply = self._reply, None
+        reply = self._reply
+        self._reply = None
         if reply is not None:
             reply.set_result(is_answered)
         self._end_confirmation()
 
     def _end_confirmation(self) -> None:
-        ended, self._ended = self._ended, None
+        ended = self._ended
+        self._ended = None
         if ended is not None:
             ended.set()
 
@@ -136,7 +139,8 @@ class ReceiveBuffers:
 
     def take(self) -> memoryview:
         """Hand the shared receive buffer to the caller for private use, and install another as the shared one."""
-        taken, self.shared = self.shared, self._spare.pop() if self._spare else _new_buffer()
+        taken = self.shared
+        self.shared = self._spare.pop() if self._spare else _new_buffer()
         return taken
 
     def release(self, buffer: memoryview) -> None:
@@ -172,7 +176,8 @@ class ConnectionBuffer:
         """Return the buffer into which the next bytes must be received."""
         if self._long_partial is not None:
             return self._long_partial[self._filled_bytes : self._pdu_bytes]
-        buffer, partial = self._buffers.shared[: self._receive_bytes], self._short_partial
+        buffer = self._buffers.shared[: self._receive_bytes]
+        partial = self._short_partial
         if not partial:
             return buffer
         buffer[: len(partial)] = partial
@@ -181,12 +186,14 @@ class ConnectionBuffer:
     def commit(self, count: int) -> memoryview | None:
         """Record ``count`` received bytes and return the data to process, or None if a long PDU is still incomplete."""
         if self._long_partial is None:
-            partial, self._short_partial = self._short_partial, b""
+            partial = self._short_partial
+            self._short_partial = b""
             return self._buffers.shared[: len(partial) + count]
         self._filled_bytes += count
         if self._filled_bytes < self._pdu_bytes:
             return None
-        private, self._long_partial = self._long_partial, None
+        private = self._long_partial
+        self._long_partial = None
         self._buffers.release(private)
         return private[: self._pdu_bytes]
 
@@ -196,10 +203,13 @@ class ConnectionBuffer:
         ``pdu_bytes`` is the length of the whole PDU.
         """
         if pdu_bytes <= _MAX_SHORT_PDU_BYTES:
-            self._short_partial, self._receive_bytes = bytes(beginning), _RECEIVE_BYTES
+            self._short_partial = bytes(beginning)
+            self._receive_bytes = _RECEIVE_BYTES
             return
         private = self._buffers.take() if pdu_bytes > BUFFER_BYTES // 2 else memoryview(bytearray(pdu_bytes))
-        self._long_partial, self._filled_bytes, self._pdu_bytes = private, len(beginning), pdu_bytes
+        self._long_partial = private
+        self._filled_bytes = len(beginning)
+        self._pdu_bytes = pdu_bytes
         self._long_partial[: self._filled_bytes] = beginning
         self._receive_bytes = max(_RECEIVE_BYTES // pdu_bytes, 1) * pdu_bytes
 
@@ -289,7 +299,8 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     def _identify(self, transport: asyncio.BaseTransport) -> tuple[str, TargetDescription, AccessControl] | None:
         """Set ``host`` and ``peer``. Return the local address, the target and its rules, or None if disconnected."""
-        peer, local = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        peer = transport.get_extra_info("peername")
+        local = transport.get_extra_info("sockname")
         self.peer = socket_address(peer) if peer else "?"
         self.host = str(peer[0]) if peer else ""
         if not local or not peer:
@@ -332,7 +343,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             if received is None:
                 connection.record_activity(now)
                 return True
-            done, fast_path = self._run_fast_path(connection, received, now), connection.fast_path
+            done = self._run_fast_path(connection, received, now)
+            fast_path = connection.fast_path
             if done < len(received) and (fast_path is None or not fast_path.partial_pdu_bytes):
                 # One copy per receive; every data segment is then a view of that copy.
                 events = connection.receive_data(received[done:], now)
@@ -356,7 +368,8 @@ class PortalConnection(asyncio.BufferedProtocol):
     def _run_fast_path(self, connection: Connection, received: memoryview, now: float) -> int:
         """Run the fast path on ``received``, send its responses, and return the number of bytes consumed."""
         if self._handoff_loop is not None:
-            self._received, self._handoff_loop.on_handoff = received, self._detach_fast_path
+            self._handoff_loop.on_handoff = self._detach_fast_path
+            self._received = received
         try:
             done, responses = connection.run_fast_path(received, now)
             if responses:  # queued PDUs go first because they have lower StatSNs
@@ -375,7 +388,9 @@ class PortalConnection(asyncio.BufferedProtocol):
         The stalled writes become ordinary outstanding commands, which can be aborted. The responses of earlier commands
         are sent, and the PDUs received after the stalled writes are processed.
         """
-        connection, portal, received = self._connection, self._portal, self._received
+        connection = self._connection
+        portal = self._portal
+        received = self._received
         fast_path = connection.fast_path if connection is not None else None
         if connection is None or fast_path is None or not fast_path.is_running:
             return
@@ -738,7 +753,8 @@ class PortalConnection(asyncio.BufferedProtocol):
 
     async def _establish(self, event: LoginCompleted) -> None:
         """Create the session, after ending any older session of the same I_T nexus (reinstatement, §6.3.5)."""
-        connection, sessions = self._connection, self._portal.sessions
+        connection = self._connection
+        sessions = self._portal.sessions
         assert connection is not None
         key = SessionKey(normalise_name(event.initiator_name), event.isid, self.portal_group_tag)
         if event.tsih:
@@ -765,7 +781,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             if self._should_log_session():
                 log.info("%s: logged in for discovery, portal group %d", self._name, self.portal_group_tag)
         else:
-            self._session, self.login_time = (key, event.nexus), time()
+            self._session = (key, event.nexus)
+            self.login_time = time()
             tsih = sessions.add(key, self)
             self._portal.scsi_target.nexus_established(event.nexus, connection.mask)
             connection.accept_login(tsih)

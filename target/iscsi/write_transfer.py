@@ -124,7 +124,8 @@ class WriteTransfer:
         buffer = self._data
         if not isinstance(buffer, bytearray) or len(buffer) < end:
             # Unsolicited data may arrive before the whole buffer is reserved. Allocate only the first burst then.
-            whole, first = self.expected_length, self._parameters.first_burst_length
+            whole = self.expected_length
+            first = self._parameters.first_burst_length
             buffer = bytearray(whole if self.is_buffer_reserved else min(whole, first))
             buffer[: len(self._data)] = self._data
             self._data = buffer

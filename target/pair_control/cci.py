@@ -59,13 +59,15 @@ def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) ->
 
 
 def _row(status: PairStatus, side: str, lun: int, ldev_format: str) -> list[str]:
-    own, address = ldev_format.format(status.ldev), ["CL1-A-1", "0", str(lun), status.serial]
+    own = ldev_format.format(status.ldev)
+    address = ["CL1-A-1", "0", str(lun), status.serial]
     row = [status.group_name or "-", status.pair_name, side, *address, own, status.role.cci_label]
     if status.role is PairRole.SMPL:
         return [*row, "-", "-", "-", "-", "-"]
     writable = status.role is PairRole.S_VOL and StatusFlag.S_VOL_WRITABLE in status.flags
     other = ldev_format.format(status.peer_ldev) if StatusFlag.LINK_UP in status.flags else "-"
-    state, percent = state_label(status.role, status.state), format_percent(status)
+    state = state_label(status.role, status.state)
+    percent = format_percent(status)
     return [*row, state, status.fence.name, percent, other, "W" if writable else "-"]
 
 

@@ -9,7 +9,10 @@ from collections.abc import Sequence
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_status import PairStatus
 
-OK, NOT_REACHED, USER_ERROR, INTERRUPTED = 0, 1, 2, 130
+OK = 0
+NOT_REACHED = 1
+USER_ERROR = 2
+INTERRUPTED = 130
 UNREACHABLE = 3
 
 # Names from the CCI command reference.

@@ -105,7 +105,8 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
     if verb == "verify" and refusal in _NEEDS_RESYNC_SOURCE:  # the pair may resync by itself, with no data discarded
         return "; verify it when it is in sync; see pairvol health"
     cci_name = name or status.cci_selector
-    name, good = name or status.selector, good_side(status)
+    name = name or status.selector
+    good = good_side(status)
     is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))

@@ -57,7 +57,8 @@ def check_change(units: Sequence[PairUnit], command: PairControlOut, report: Rep
     """Report a refusal of ``command`` that the status of the pairs predicts. Return its exit status, or OK."""
     is_forced_delete = command.service_action is PairOut.DELETE and PairOption.FORCE in command.options
     for unit in units:
-        status, refusal = unit.status, _predict_refusal(command, unit.status)
+        status = unit.status
+        refusal = _predict_refusal(command, unit.status)
         if refusal is Refusal.MIRRORING and command.service_action is PairOut.SWAP_RESYNC and status.arbiter:
             refusal = None if status.role is PairRole.S_VOL else refusal  # a failover-ready pair swaps in PAIR
         if refusal is None and not (_is_connected(unit) or is_forced_delete):
@@ -103,7 +104,8 @@ async def change_pairs(
     if group:
         command = replace(command, options=command.options | PairOption.GROUP)
     if refused := await pairs.send(addressed.lun, command):
-        name, text = group or addressed.status.pair_name, _describe_refusal(refused, addressed.status, group)
+        name = group or addressed.status.pair_name
+        text = _describe_refusal(refused, addressed.status, group)
         damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
         if len({good_side(status) for status in damaged}) > 1:
             text += "; its pairs need different resync sources; see pairvol health"
@@ -159,7 +161,8 @@ async def _delete_one_by_one(
     """Delete each pair separately and report each result. Returns the first nonzero exit status, or 0."""
     first = OK
     for unit in units:
-        name, sites = unit.status.pair_name, unit.status.sites
+        name = unit.status.pair_name
+        sites = unit.status.sites
         if refused := await pairs.send(unit.lun, command):
             exit_code = _report_refusal(
                 report, name, refused.refusal, refused.describe(sites), unit.status, "; it was not changed"
@@ -179,7 +182,8 @@ def _common_group_name(units: Sequence[PairUnit]) -> str:
 
 def _describe_refusal(refused: Rejection, status: PairStatus, group: str) -> str:
     """Return the message for the refusal of a command to the pair of ``status``, or to ``group`` unless that is ""."""
-    text, unknown = refused.describe(status.sites), (None, Refusal.NO_VOTE, Refusal.IN_DOUBT, Refusal.ISOLATED)
+    text = refused.describe(status.sites)
+    unknown = (None, Refusal.NO_VOTE, Refusal.IN_DOUBT, Refusal.ISOLATED)
     return f"{text}; {_NONE_CHANGED}" if group and refused.refusal not in unknown else text
 
 

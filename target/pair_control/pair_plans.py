@@ -39,7 +39,8 @@ def _list_replicas(status: PairStatus, usage: PairUsage) -> tuple[_Replica, _Rep
 
 def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -> Plan:
     """Return the effects of a create, split, resync or delete on one pair, whose state allows it."""
-    name, (local, peer) = status.pair_name, _list_replicas(status, usage)
+    name = status.pair_name
+    local, peer = _list_replicas(status, usage)
     is_p_vol_remote = status.role is PairRole.S_VOL or PairOption.REMOTE_P_VOL in command.options
     p_vol, s_vol = (peer, local) if is_p_vol_remote else (local, peer)
     match command.service_action:
@@ -72,7 +73,8 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
 
 def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage, *, is_incomplete: bool) -> Plan:
     """Return the effects of a takeover on one pair."""
-    name, (local, peer) = status.pair_name, _list_replicas(status, usage)
+    name = status.pair_name
+    local, peer = _list_replicas(status, usage)
     if method is TakeoverMethod.NONE:
         return Plan()
     if method is not TakeoverMethod.FORCE:

@@ -83,7 +83,8 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
 
     ``force`` allows a forced takeover, which gives an active/passive quorum disk to ``owner``.
     """
-    linked, peer = bool(status.flags & StatusFlag.LINK_UP), status.sites.peer
+    linked = bool(status.flags & StatusFlag.LINK_UP)
+    peer = status.sites.peer
     needs_force = f"{peer} is unreachable; if it is lost, take over with --force, which may lose its latest writes"
     if status.host_service is HostService.OFFLINE:
         raise _refusal_error(EX_VOLCUR, Refusal.OFFLINE, status)

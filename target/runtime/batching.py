@@ -60,7 +60,9 @@ class Batcher(Generic[Item, Result]):
         for results in (*self._running, self._waiting):
             for result in results:
                 result.cancel()
-        self._items, self._waiting, self._running = [], [], []
+        self._items = []
+        self._waiting = []
+        self._running = []
 
     def _start(self, *, at_once: bool) -> None:
         results: list[EagerFuture[Result]] = []
@@ -72,7 +74,8 @@ class Batcher(Generic[Item, Result]):
 
     def _take(self, results: list[EagerFuture[Result]]) -> Coroutine[Any, Any, Sequence[Result]]:
         """Move the futures of the next batch to ``results``, and return the coroutine that executes it."""
-        items, self._items = self._items[: self._limit], self._items[self._limit :]
+        items = self._items[: self._limit]
+        self._items = self._items[self._limit :]
         results += self._waiting[: self._limit]
         del self._waiting[: self._limit]
         self._was_alone = len(items) == 1

@@ -17,7 +17,8 @@ class InflightLimit:
         size = min(size_bytes, self._max_bytes)
         if not self._free_requests or size > self._free_bytes or self._waiters:
             return None
-        self._free_requests, self._free_bytes = self._free_requests - 1, self._free_bytes - size
+        self._free_requests = self._free_requests - 1
+        self._free_bytes = self._free_bytes - size
         return size
 
     async def acquire(self, size_bytes: int) -> int:
@@ -57,13 +58,15 @@ class InflightLimit:
 
     def release(self, size: int) -> None:
         """Release a slot and the ``size`` that :meth:`acquire` returned, and wake the waiters that now fit."""
-        self._free_requests, self._free_bytes = self._free_requests + 1, self._free_bytes + size
+        self._free_requests = self._free_requests + 1
+        self._free_bytes = self._free_bytes + size
         self._wake_waiters()
 
     def _wake_waiters(self) -> None:
         while self._waiters and self._free_requests and self._waiters[0][0] <= self._free_bytes:
             size, waiter = self._waiters.popleft()
-            self._free_requests, self._free_bytes = self._free_requests - 1, self._free_bytes - size
+            self._free_requests = self._free_requests - 1
+            self._free_bytes = self._free_bytes - size
             waiter.set()
 
 

@@ -23,7 +23,9 @@ Poll: TypeAlias = Callable[[float], list[tuple[int, int]]]
 _MAX_WAIT_SECONDS: Final = 3600.0
 _MIN_CANCELLED_TIMERS: Final = 100
 """Cancelled timers are purged when there are more than this, and more than live ones."""
-_READ_EVENTS, _WRITE_EVENTS = ~EPOLLOUT, ~EPOLLIN  # an error or a hang-up concerns both directions
+# an error or a hang-up concerns both directions
+_READ_EVENTS = ~EPOLLOUT
+_WRITE_EVENTS = ~EPOLLIN
 
 
 def noop() -> None:
@@ -68,7 +70,9 @@ class LeanLoop(asyncio.SelectorEventLoop):
 
     def _run_once(self) -> None:
         """Wait for events, and run the callbacks that are ready by then."""
-        ready, timers, clock = self._ready, self._scheduled, self.time
+        ready = self._ready
+        timers = self._scheduled
+        clock = self.time
         if self._timer_cancelled_count > _MIN_CANCELLED_TIMERS or (timers and timers[0]._cancelled):
             self._drop_cancelled_timers()
         if ready or self._stopping:

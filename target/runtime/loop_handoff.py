@@ -126,7 +126,8 @@ class Handoff:
                 if not self.blocking_calls:  # a call may have been registered before the idle flag was set
                     self._monitor_wakeup.wait()
                 self._monitor_wakeup.clear()
-                self.is_monitor_idle, idle_polls = False, 0
+                self.is_monitor_idle = False
+                idle_polls = 0
             time.sleep(HANDOFF_AFTER_SECONDS)
             idle_polls += 1
             for call in list(self.blocking_calls):

@@ -45,7 +45,8 @@ def _send_with_ranges(sock: TransportSocket, descriptor: int, buffers: Sequence[
 
 
 def _send_in_order(descriptor: int, buffers: Sequence[Sendable]) -> Sequence[Sendable]:
-    index, count = 0, len(buffers)
+    index = 0
+    count = len(buffers)
     while index < count:
         first = buffers[index]
         try:

@@ -56,7 +56,8 @@ class WorkerThreads:
         """
         self._loop = loop = asyncio.get_running_loop()
         future: EagerFuture[_T] = EagerFuture(loop=loop)
-        pool, call = self._pool, (self, work, future, loop)
+        pool = self._pool
+        call = (self, work, future, loop)
         with pool.lock:
             if self._is_closed:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
@@ -120,7 +121,9 @@ class _Pool:
         if self.threads and not self.load:
             for _ in self.threads:
                 self.queue.put(None)
-            self.stopped, self.threads, self.queue = self.threads, [], SimpleQueue()
+            self.stopped = self.threads
+            self.threads = []
+            self.queue = SimpleQueue()
 
     def _run_worker(self, queue: "SimpleQueue[_Call | None]", threads: list[threading.Thread]) -> None:
         while True:

@@ -60,7 +60,9 @@ _READ_ROW, _WRITE_ROW = (row for row in COMMAND_ROWS if row.name in ("READ_16", 
 """The commands that stand for a fast-path batch in the admission check."""
 
 # Cached, because each access to an enum member costs a function call (0.1 µs) in Python 3.11.
-_GOOD, _SIMPLE, _TEST_UNIT_READY = ScsiStatus.GOOD, TaskAttribute.SIMPLE, OperationCode.TEST_UNIT_READY
+_GOOD = ScsiStatus.GOOD
+_SIMPLE = TaskAttribute.SIMPLE
+_TEST_UNIT_READY = OperationCode.TEST_UNIT_READY
 
 log = logging.getLogger("pairvol.scsi")
 
@@ -221,7 +223,8 @@ class DeviceServer:
         """
         if lu.gateway is not None:
             lu.gateway.check_membership()
-        nexus, holder = task.nexus, lu.reservation.scsi2_holder
+        nexus = task.nexus
+        holder = lu.reservation.scsi2_holder
         if lu.coordinator is not None and lu.coordinator.is_releasing_reserve():
             return TaskOutcome(ScsiStatus.BUSY)
         if holder is not None and holder != nexus and holder.initiator_name == nexus.initiator_name:
@@ -369,7 +372,9 @@ class DeviceServer:
         return outcome if isinstance(outcome, TaskOutcome) else await outcome
 
     def _dispatch(self, context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
-        row, pair, io_stats = context.row, context.lu.pair, context.lu.io_stats
+        row = context.row
+        pair = context.lu.pair
+        io_stats = context.lu.io_stats
         if io_stats is not None and row.touches_medium and (row.writes or context.task.data_in_length):
             task = context.task
             io_stats.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
@@ -384,7 +389,9 @@ class DeviceServer:
 
     async def _forward(self, context: CommandContext, pair: PairCoordinator) -> TaskOutcome:
         """Forward a command to the peer, or execute it locally if forwarding is no longer required."""
-        lu, task, writes = context.lu, context.task, context.row.writes
+        lu = context.lu
+        task = context.task
+        writes = context.row.writes
         while pair.must_forward(writes=writes):
             outcome = await forward_command(context, pair, self.transports, partial(self._admit, lu, task))
             if outcome is not None and outcome.status is ScsiStatus.RESERVATION_CONFLICT:  # it arose during the wait
@@ -437,7 +444,8 @@ class DeviceServer:
 
         A unit attention that is raised is also cleared. Raises CheckCondition or VolumeError.
         """
-        nexus, cdb = task.nexus, task.cdb
+        nexus = task.nexus
+        cdb = task.cdb
         if len(cdb) < _CDB_LENGTH:
             cdb = cdb.ljust(_CDB_LENGTH, b"\0")
         row = find_row(cdb)

@@ -56,7 +56,8 @@ class FastPathUnit:
 
     def submit_reads(self, batch: TaskBatch, extents: Sequence[tuple[int, int]]) -> bool:
         """Start the READs of ``batch``. ``extents`` has the byte offset and length of each."""
-        lu, done = self._lu, partial(self._on_batch_done, batch)
+        lu = self._lu
+        done = partial(self._on_batch_done, batch)
         if lu.batch_volume is None or not lu.batch_volume.submit_reads(extents, done):
             return False
         lu.tasks.add_batch(batch)

@@ -33,7 +33,8 @@ _KEYS_WITH_LBA = (SenseKey.RECOVERED_ERROR, SenseKey.MEDIUM_ERROR, SenseKey.HARD
 def describe_command(task: ScsiTask) -> ReceivedRequest:
     cdb = task.cdb.ljust(16, b"\0")
     ranges = requests.list_block_ranges(cdb, task.data_out)
-    nexus, page = task.nexus, requests.decode_page(cdb)
+    nexus = task.nexus
+    page = requests.decode_page(cdb)
     return ReceivedRequest(
         requests.identify_command(cdb), nexus.initiator_name, nexus.target_port, task.lun, ranges, page
     )
@@ -71,7 +72,8 @@ def make_row_for_reply(faults: FaultInjector, task: ScsiTask, rejection: CheckCo
 
 def inject_faults(faults: FaultInjector, context: CommandContext, execute: Execute) -> Awaitable[TaskOutcome] | None:
     """Match an admitted command against the faults. Return its outcome if any of them hits, otherwise None."""
-    task, request = context.task, describe_command(context.task)
+    task = context.task
+    request = describe_command(context.task)
     task.faults = ()
     if request.type == _SET_FAULTS and not task.data_out:  # the command that removes the faults
         return None
@@ -90,7 +92,8 @@ class _FaultyCommand:
         self, faults: FaultInjector, context: CommandContext, request: ReceivedRequest, execute: Execute
     ) -> None:
         self._faults = faults
-        self._lu, self._task = context.lu, context.task
+        self._lu = context.lu
+        self._task = context.task
         self._request = request
         self._start = execute
 
@@ -228,7 +231,8 @@ class _FaultyCommand:
 
     def _damage(self, data: Buffer, fault: Fault) -> bytearray:
         """Return ``data`` with 1 added to the last byte of each matching block, or of data shorter than a block."""
-        damaged, block_length = bytearray(data), self._lu.block_length
+        damaged = bytearray(data)
+        block_length = self._lu.block_length
         first_lba = next((lba for lba, _ in self._request.ranges), 0)
         for lba, start in enumerate(range(0, len(data), block_length), first_lba):
             if fault.match.blocks is None or lba in fault.match.blocks:

@@ -56,7 +56,8 @@ class _OutgoingCommand:
         transports: Sequence[ScsiTransport],
         admit_again: Callable[[], CommandContext | TaskOutcome],
     ) -> None:
-        self._context, self._task = context, context.task
+        self._context = context
+        self._task = context.task
         self._pair = pair
         self._transports = transports
         self._admit_again = admit_again
@@ -64,10 +65,12 @@ class _OutgoingCommand:
         self._has_written = False  # True once the peer may have executed a piece
         self._sent_bytes = 0
         # The epoch and the peer's heartbeat under which the oldest piece in flight was sent.
-        self._epoch, self._date = pair.epoch, self._task.peer_heartbeat
+        self._epoch = pair.epoch
+        self._date = self._task.peer_heartbeat
 
     async def run(self, transfer: LinkTransfer) -> TaskOutcome | None:
-        task, retries = self._task, 0
+        task = self._task
+        retries = 0
         while not task.is_aborted:
             start = self._sent_bytes
             pieces = await self._send_pieces(transfer)
@@ -77,7 +80,8 @@ class _OutgoingCommand:
             if outcome is None:
                 return None
             if outcome.status is ScsiStatus.BUSY and retries < _MAX_RETRIES and await self._was_overtaken():
-                self._sent_bytes, retries = start, retries + 1
+                self._sent_bytes = start
+                retries = retries + 1
                 continue
             if self._has_written and outcome.was_refused:
                 raise InTransition("the peer has only part of the write")  # BUSY would mean nothing was written
@@ -90,10 +94,13 @@ class _OutgoingCommand:
 
     async def _send_pieces(self, transfer: LinkTransfer) -> list[Awaitable[ForwardedOutcome | None]] | TaskOutcome:
         """Send the next pieces as the link admits them. Return their outcomes, or the command's if none was sent."""
-        task, pair, data = self._task, self._pair, memoryview(self._task.data_out)
+        task = self._task
+        pair = self._pair
+        data = memoryview(self._task.data_out)
         pieces: list[Awaitable[ForwardedOutcome | None]] = []
         while len(pieces) < _MAX_PIECES_IN_FLIGHT:
-            start, is_write = self._sent_bytes, self._write is not None
+            start = self._sent_bytes
+            is_write = self._write is not None
             length = min(len(data) - start, block.MAX_VOLUME_WRITE_BYTES) if is_write else len(data)
             length = await block.wait_for_link(task, transfer, length, is_divisible=is_write)
             await _renew_date(task, pair, self._transports)
@@ -102,11 +109,13 @@ class _OutgoingCommand:
             if not pieces:
                 if not self._has_written and isinstance(refusal := self._admit_again(), TaskOutcome):
                     return refusal
-                self._epoch, self._date = pair.epoch, task.peer_heartbeat
+                self._epoch = pair.epoch
+                self._date = task.peer_heartbeat
             if self._write is None:
                 command = ForwardedCommand(self._context.cdb, task.data_out, task.data_in_length)
                 return [pair.forward(command, writes=self._context.row.writes, beat=task.peer_heartbeat)]
-            (offset, fua), self._sent_bytes = self._write, start + length
+            offset, fua = self._write
+            self._sent_bytes = start + length
             piece = pair.forward_write(offset + start, data[start : start + length], fua=fua, beat=task.peer_heartbeat)
             if self._sent_bytes == len(data):
                 return [*pieces, piece]

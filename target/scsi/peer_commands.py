@@ -95,7 +95,8 @@ class PeerCommands:
 
         if not start(on_written, fua=fua or lu.is_write_through):
             return False
-        task, held = ScsiTask(PEER_NEXUS, lu.lun, 0, _BATCH_CDB), lu.lock_span(writes)
+        task = ScsiTask(PEER_NEXUS, lu.lun, 0, _BATCH_CDB)
+        held = lu.lock_span(writes)
         lu.tasks.add(task)
         return True
 
@@ -146,8 +147,11 @@ async def _write_locked(
     context: CommandContext, offset_bytes: int, data: Buffer, write: Callable[[], Awaitable[None]]
 ) -> None:
     """Call ``write`` under the LU's range lock, as ``write_blocks`` would, but without waiting for the link."""
-    lu, ranges, epoch = context.lu, context.lu.range_lock, context.lu.pair_epoch
-    first, end = offset_bytes // lu.block_length, (offset_bytes + len(data)) // lu.block_length
+    lu = context.lu
+    ranges = context.lu.range_lock
+    epoch = context.lu.pair_epoch
+    first = offset_bytes // lu.block_length
+    end = (offset_bytes + len(data)) // lu.block_length
     if any(held.overlaps(first, end) for held in ranges.exclusive):
         # Exclusive locks are granted in order of arrival, so this write cannot be applied after its own retry.
         held = await ranges.acquire_exclusive(first, end)

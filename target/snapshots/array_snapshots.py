@@ -312,7 +312,8 @@ class ArraySnapshots:
 
     async def _take(self, records: Sequence[SnapshotRecord], check: Callable[[], None]) -> float:
         """Prepare and activate a snapshot. Return the seconds for which writes were paused."""
-        number, volumes = records[0].number, [self.volumes[each.volume] for each in records]
+        number = records[0].number
+        volumes = [self.volumes[each.volume] for each in records]
         with ExitStack() as stack:
             self._preparing.add(number)
             stack.callback(self._preparing.remove, number)
@@ -344,7 +345,8 @@ class ArraySnapshots:
 
     async def measure_restore(self, record: SnapshotRecord) -> RestoreSize:
         """Return the effect that the restore of a snapshot would have on its volume now."""
-        snapshots, records = self.get_snapshots(record.volume), self.list_records(volume=record.volume)
+        snapshots = self.get_snapshots(record.volume)
+        records = self.list_records(volume=record.volume)
         stored_bytes = sum(snapshots.get_used_bytes(each.number) for each in records if each.number >= record.number)
         return await measure_restore(snapshots, record.number, self.volumes[record.volume].backing, stored_bytes)
 
@@ -419,7 +421,8 @@ class ArraySnapshots:
         assert not any(each.export for each in records), "a second overlay would replace the first"
         try:
             for record in records:
-                snapshots, export = self.get_snapshots(record.volume), exports[record.volume]
+                snapshots = self.get_snapshots(record.volume)
+                export = exports[record.volume]
                 if export.is_writable:
                     await snapshots.overlays.create(replace(record, export=export))
             async with self._lock_snapshot(number):
@@ -623,7 +626,8 @@ class ArraySnapshots:
             del wanted[key]
         absent = [each for key, each in self._in_doubt.items() if key not in wanted]
         await self._catalog.save_snapshots(list(wanted.values()), absent)
-        self._in_doubt, self._unsaved = saved, [each for each in self._unsaved if each not in changes]
+        self._unsaved = [each for each in self._unsaved if each not in changes]
+        self._in_doubt = saved
         return True
 
     def _apply(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:

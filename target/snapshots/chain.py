@@ -141,7 +141,8 @@ class SnapshotChain:
 
     def is_preserved(self, offset_bytes: int, length_bytes: int) -> bool:
         """Return True if the range may be overwritten now."""
-        first, last = offset_bytes // REGION_BYTES, (offset_bytes + length_bytes - 1) // REGION_BYTES
+        first = offset_bytes // REGION_BYTES
+        last = (offset_bytes + length_bytes - 1) // REGION_BYTES
         bits = self._receiver_bits
         if first == last and first >> 3 < len(bits) and bits[first >> 3] >> (first & 7) & 1:  # the usual case
             return self._unrecorded_loss is None
@@ -246,8 +247,11 @@ class SnapshotChain:
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
         self._record_loss = invalidate
         numbers = await self._store.list_numbers()
-        present, known = {number for number in numbers if number > 0}, {each.number: each for each in records}
-        lost, unusable, problem = [], [], ""
+        present = {number for number in numbers if number > 0}
+        known = {each.number: each for each in records}
+        lost = []
+        unusable = []
+        problem = ""
         for number in sorted(present.union(known), reverse=True):  # a problem affects all older snapshots
             if (record := known.get(number)) is None:
                 if not problem and await self._has_copies(number):
@@ -314,7 +318,8 @@ class SnapshotChain:
             return 0
         older = self._files[index - 1]
         stored, kept = (_unite([each], 0, older.region_count) for each in (file, older))
-        moved, freed = (stored & ~kept).bit_count(), (stored & kept).bit_count()
+        moved = (stored & ~kept).bit_count()
+        freed = (stored & kept).bit_count()
         return max(0, min(moved, _BATCH_REGIONS) - freed) * REGION_BYTES
 
     async def merge(self, number: int) -> None:
@@ -411,7 +416,8 @@ class SnapshotChain:
     def _drop(self, file: SideFile, reason: str) -> None:
         """Remove ``file`` and the older ones, which depend on it, from the chain, and start to record that."""
         end = self._files.index(file) + 1
-        dropped, self._files = self._files[:end], self._files[end:]
+        dropped = self._files[:end]
+        self._files = self._files[end:]
         self._unrecorded_loss = create_task(self._record_dropped(self._unrecorded_loss, dropped, reason))
         self._choose_receiver()
 
@@ -451,7 +457,8 @@ class SnapshotChain:
     def _choose_receiver(self) -> None:
         receiver = next((file for file in reversed(self._files) if file.number not in self._merging), None)
         if receiver is not self._receiver:
-            self._receiver, self._expected = receiver, None
+            self._receiver = receiver
+            self._expected = None
             self._receiver_bits = bytearray() if receiver is None else receiver.bits
         self._newest = [] if receiver is None else self._files[self._files.index(receiver) :]
         self.on_changed()
@@ -480,7 +487,8 @@ class SnapshotChain:
         for region in regions:  # a region that is not in a side file now was unchanged during the read
             if (old := await self._read_stored(number, region)) is not None:
                 start = region * REGION_BYTES
-                low, high = max(start, offset_bytes), min(start + REGION_BYTES, end)
+                low = max(start, offset_bytes)
+                high = min(start + REGION_BYTES, end)
                 data[low - offset_bytes : high - offset_bytes] = memoryview(old)[low - start : high - start]
         return data
 
@@ -502,7 +510,8 @@ class SnapshotChain:
     async def block_status(self, number: int, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         """Return one extent. It is a hole if it is one in the volume, and has not changed since the snapshot."""
         first = (await self._base.block_status(offset_bytes, min(length_bytes, _MAX_STATUS_BYTES)))[0]
-        end, region = offset_bytes + first.length_bytes, offset_bytes // REGION_BYTES
+        end = offset_bytes + first.length_bytes
+        region = offset_bytes // REGION_BYTES
         changed = _unite(self._list_files(number), region, count_regions(end))
         is_changed = bool(changed & 1)
         if not first.is_mapped and (unlike := ~changed if is_changed else changed):

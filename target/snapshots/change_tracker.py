@@ -17,7 +17,8 @@ class ChangeTracker:
         self.base = ""
         self.started_at = started_at
         self._transfer = ""
-        self._before_checkpoint, self._after_checkpoint = DirtyBitmap(0), DirtyBitmap(0)
+        self._before_checkpoint = DirtyBitmap(0)
+        self._after_checkpoint = DirtyBitmap(0)
         self._recent: set[int] = set()  # not in _after_checkpoint yet, because a set is several times as fast
 
     def record(self, offset_bytes: int, length_bytes: int) -> None:

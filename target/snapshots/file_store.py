@@ -81,7 +81,9 @@ class SideFileDirectory:
         self._directory_thread = WorkerThreads(1, "snapshots")  # serialises the changes of the directory
         self._files: WeakSet[FileVolume] = WeakSet()
         self._deletion_lock = threading.Lock()
-        self._free_bytes, self._reserve_bytes, self._measured_at = 0, 0, 0.0
+        self._free_bytes = 0
+        self._reserve_bytes = 0
+        self._measured_at = 0.0
         self.device: int | None = None
         """The ID of the file system, once a file has been opened."""
 
@@ -111,7 +113,8 @@ class SideFileDirectory:
         needed = [each for each in records if each.state not in (SnapshotState.INVALID, SnapshotState.REMOVING)]
         unknown = {number for number in self._found if number not in known}  # they may have copies for older ones
         for number in sorted(unknown.union(each.number for each in needed), reverse=True):
-            dependent, record = [each for each in needed if each.number <= number], known.get(number)
+            dependent = [each for each in needed if each.number <= number]
+            record = known.get(number)
             try:
                 if dependent:
                     self._open_early(number, 0 if record is None else bitmap_bytes(record.size_bytes))
@@ -171,11 +174,13 @@ class SideFileDirectory:
             self._delete(number)
 
     async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
-        reserves, is_old = 2 if is_overlay else 1, time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS
+        reserves = 2 if is_overlay else 1
+        is_old = time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS
         if is_old or length_bytes > self._free_bytes - reserves * self._reserve_bytes:
             self._free_bytes, self._reserve_bytes = await self._run(self._measure)
             self._measured_at = time.monotonic()
-            free_bytes, reserve_bytes = self._free_bytes, reserves * self._reserve_bytes
+            free_bytes = self._free_bytes
+            reserve_bytes = reserves * self._reserve_bytes
             if length_bytes > free_bytes - reserve_bytes:
                 raise SpaceExhausted(
                     f"{format_bytes(length_bytes)} is needed, but the file system of {self.directory} has"

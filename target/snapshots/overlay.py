@@ -80,7 +80,8 @@ class Overlay:
         return bool(self._marks[first]), (end if other < 0 else other * REGION_BYTES) - offset_bytes
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        parts, end = [], offset_bytes + length_bytes
+        parts = []
+        end = offset_bytes + length_bytes
         while offset_bytes < end:
             is_present, length = self._find_run(offset_bytes, end)
             if is_present:
@@ -120,7 +121,8 @@ class Overlay:
         self._copies |= dict.fromkeys(new, copy)
         try:
             for region in dict.fromkeys((new[0], new[-1])):
-                start, stop = region * REGION_BYTES, min((region + 1) * REGION_BYTES, self._size_bytes)
+                start = region * REGION_BYTES
+                stop = min((region + 1) * REGION_BYTES, self._size_bytes)
                 if start < offset_bytes or end < stop:
                     await self._check_space(REGION_BYTES)
                     data = await self._read_snapshot(start, stop - start)
@@ -136,7 +138,8 @@ class Overlay:
     async def _mark(self, regions: Sequence[int]) -> None:
         async with self._mark_lock:
             for index, group in groupby(regions, lambda region: region // SECTOR_BYTES):
-                start, added = index * SECTOR_BYTES, list(group)
+                start = index * SECTOR_BYTES
+                added = list(group)
                 sector = self._marks[start : start + SECTOR_BYTES]
                 for region in added:
                     sector[region - start] = _PRESENT
@@ -148,7 +151,8 @@ class Overlay:
         await self._file.flush()
 
     async def close(self) -> None:
-        file, self._open_file = self._open_file, None
+        file = self._open_file
+        self._open_file = None
         if file is not None:
             with suppress(VolumeError):  # as after a power loss, only unflushed writes are lost
                 await file.close()

@@ -26,7 +26,8 @@ _BITMAP_BYTES_PER_SECTOR = SECTOR_BYTES - _SECTOR_HEADER.size
 _REGIONS_PER_SECTOR = 8 * _BITMAP_BYTES_PER_SECTOR
 _ENTRY = Struct("<II")  # _DATA or _ZEROS, and the CRC32C of the data
 _ENTRIES_PER_SECTOR = SECTOR_BYTES // _ENTRY.size
-_DATA, _ZEROS = 1, 2
+_DATA = 1
+_ZEROS = 2
 _DAMAGED_ENTRY = _ZEROS, 1  # its checksum is wrong for any data
 _IDENTITY = Struct("<8sQdQ")
 _MAGIC = b"PVSNAP01"
@@ -91,7 +92,9 @@ class SideFile:
 
     def __init__(self, file: Volume, record: SnapshotRecord) -> None:
         self.file = file
-        self.number, self.size_bytes, self.kind = record.number, record.size_bytes, record.kind
+        self.number = record.number
+        self.size_bytes = record.size_bytes
+        self.kind = record.kind
         self.region_count = count_regions(record.size_bytes)
         self._sector_count, self._entries_at, self._data_at = _find_areas(record.size_bytes)
         self._seed = checksum.crc32c(_IDENTITY.pack(_MAGIC, record.number, record.created_at, record.size_bytes))
@@ -132,7 +135,8 @@ class SideFile:
         for step in self._list_steps():
             sectors = bytes(await self.file.read(step.start * SECTOR_BYTES, len(step) * SECTOR_BYTES))
             for index in step:
-                start, at = (index - step.start) * SECTOR_BYTES, index * _BITMAP_BYTES_PER_SECTOR
+                start = (index - step.start) * SECTOR_BYTES
+                at = index * _BITMAP_BYTES_PER_SECTOR
                 sector = sectors[start : start + SECTOR_BYTES]
                 _, self._data_counts[index] = _SECTOR_HEADER.unpack_from(sector)
                 self.bits[at : at + _BITMAP_BYTES_PER_SECTOR] = sector[_SECTOR_HEADER.size :]
@@ -187,7 +191,8 @@ class SideFile:
 
     async def try_free(self, regions: range) -> bool:
         """Discard the data of regions that are never read again. Return False if that has not freed their space."""
-        start, length = self._data_at + regions.start * REGION_BYTES, len(regions) * REGION_BYTES
+        start = self._data_at + regions.start * REGION_BYTES
+        length = len(regions) * REGION_BYTES
         try:
             await self.file.unmap(start, length)
             return not (await self.file.block_status(start, length))[0].is_mapped

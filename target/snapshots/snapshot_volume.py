@@ -35,7 +35,9 @@ class SnapshotVolume:
     ) -> None:
         self.backing = backing
         self.chain = chain
-        self.read, self.flush, self.block_status = backing.read, backing.flush, backing.block_status
+        self.read = backing.read
+        self.flush = backing.flush
+        self.block_status = backing.block_status
         for name in _UNFILTERED:
             if hasattr(backing, name):
                 setattr(self, name, getattr(backing, name))

@@ -23,7 +23,8 @@ async def measure_restore(snapshots: VolumeSnapshots, number: int, base: Volume,
     """Return the effect of restoring ``base``. The snapshot and the newer ones store ``stored_bytes`` of data."""
     changed = unmapped = overwritten = copied = counted_to = 0
     for start, length in _split(await snapshots.list_changes(number), _MAX_STATUS_BYTES):
-        changed, end = changed + length, start + length
+        changed = changed + length
+        end = start + length
         while start < end:
             for extent in await base.block_status(start, end - start):
                 start = extent.offset_bytes + extent.length_bytes
@@ -85,7 +86,8 @@ async def write_back(
         else:
             await base.unmap(start, end - start)
 
-    changes, unyielded_bytes = await snapshots.list_changes(number), 0
+    changes = await snapshots.list_changes(number)
+    unyielded_bytes = 0
     limit = base.size_bytes if marker_offset_bytes is None else marker_offset_bytes
     for start, length in _split(changes, _STEP_BYTES):
         if start < limit:

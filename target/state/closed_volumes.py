@@ -73,7 +73,8 @@ class ClosedVolumes:
         with suppress(OSError, StoreUnresponsive, VolumeError):  # the previous stamp stays valid
             stamp, mtime_ns = await access_store(path, advance, CHANGE_TIMEOUT_SECONDS)
             await self._store.save_stamps({volume_id: stamp})
-            self._stamps[volume_id], self._stamped_mtimes[volume_id] = stamp, mtime_ns
+            self._stamps[volume_id] = stamp
+            self._stamped_mtimes[volume_id] = mtime_ns
 
     async def needs_stamp(self, volume_id: str, path: Path) -> bool:
         """Return True if an open file was written since its last stamp."""
@@ -132,7 +133,8 @@ class ClosedVolumes:
 
         Call this before the first write to the volumes.
         """
-        names, ids = ids_by_name.keys(), set(ids_by_name.values())
+        names = ids_by_name.keys()
+        ids = set(ids_by_name.values())
         await self._store.save_stamps(dict.fromkeys(sorted(ids & self._stamps.keys())))
         self._stamps = {key: stamp for key, stamp in self._stamps.items() if key not in ids}
         await self._save({key: None for key, closed in self._closed.items() if key in ids or closed.name in names})

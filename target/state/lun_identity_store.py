@@ -34,7 +34,8 @@ class LunIdentityStore:
     async def _save(self) -> None:
         while self._changed:
             await asyncio.sleep(SAVE_DELAY_SECONDS)
-            changed, self._changed = self._changed, set()
+            changed = self._changed
+            self._changed = set()
             try:
                 await self._store.save_lun_identities({nexus: self._identities.get_wwids(nexus) for nexus in changed})
                 self._has_failed = False

@@ -155,7 +155,8 @@ class GroupCommit(Generic[Statement]):
             except Exception as raised:
                 error = raised
             for each in writes:
-                each.is_done, each.error = True, error
+                each.is_done = True
+                each.error = error
         if write.error is not None:
             raise write.error
 
@@ -464,7 +465,8 @@ class MetadataStore:
         """Durably store LUN-to-WWID mappings. An empty mapping deletes its nexus. Raises MediumFailure."""
         statements: list[_Statement] = []
         for nexus, units in known.items():
-            key, wwids = nexus.encode(), encode_json(units).decode()
+            key = nexus.encode()
+            wwids = encode_json(units).decode()
             if units:
                 statements.append(("INSERT OR REPLACE INTO lun_mapping VALUES (?, ?)", (key, wwids)))
             else:
@@ -492,7 +494,8 @@ class MetadataStore:
         rows = self._fetch_all(query) if only is None else self._fetch_all(f"{query} AND name = ?", only)
         for name, record, parameters in rows:
             try:
-                pair, original = self._decode_record(name, record), PairParameters.decode(parameters)
+                pair = self._decode_record(name, record)
+                original = PairParameters.decode(parameters)
                 # Either volume may be larger than the pair.
                 size_bytes = max(pair.required_bytes, pair.grown_bytes) or original.size_bytes
                 group = (pair.settings or original).group
@@ -598,7 +601,8 @@ class MetadataStore:
 
     async def save_snapshots(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:
         """Durably store and delete records in one transaction (``SnapshotCatalog``). Raises MediumFailure."""
-        store, delete = "REPLACE INTO snapshot VALUES (?, ?, ?)", "DELETE FROM snapshot WHERE (volume, number) = (?, ?)"
+        store = "REPLACE INTO snapshot VALUES (?, ?, ?)"
+        delete = "DELETE FROM snapshot WHERE (volume, number) = (?, ?)"
         statements: list[_Statement] = [(store, (each.volume, each.number, each.encode())) for each in changed]
         statements += [(delete, (each.volume, each.number)) for each in removed]
         await self._execute_all("the list of snapshots", statements)

@@ -341,7 +341,8 @@ class Port:
     __slots__ = ("_testbed", "_thread", "address", "number", "urls")  # so that a misspelled assignment fails
 
     def __init__(self, thread: LoopThread, testbed: Testbed, number: int) -> None:
-        self._thread, self._testbed = thread, testbed
+        self._thread = thread
+        self._testbed = testbed
         self.number = number
         self.address = thread.call(partial(testbed.get_address, number))
         """The ``host:port`` at which the port listens."""

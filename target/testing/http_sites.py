@@ -54,7 +54,8 @@ class SiteResources:
                 web.get("/wait/protected", partial(self._wait, pair.wait_until_protected)),
             ]
         for site in pair.a, pair.b:
-            prefix, own = f"/sites/{site.name}", {"/kill": site.kill, "/restart": site.restart}
+            prefix = f"/sites/{site.name}"
+            own = {"/kill": site.kill, "/restart": site.restart}
             routes += [web.post(prefix + path, partial(self._change, method)) for path, method in own.items()]
             for route in ArrayResources(site.testbed).list_routes():
                 if route.path not in own and not route.path.startswith(_FOR_UNPAIRED_ARRAYS):

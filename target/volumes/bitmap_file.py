@@ -113,7 +113,9 @@ def _write_pages(descriptor: int, pages: Mapping[int, bytes]) -> None:
     """Write ``pages``, keyed by page number, with one call for each run of adjacent pages."""
     for _, run in groupby(enumerate(sorted(pages)), lambda each: each[1] - each[0]):
         numbers = [page for _, page in run]
-        data, offset = memoryview(b"".join(pages[page] for page in numbers)), numbers[0] * PAGE_BYTES
+        data = memoryview(b"".join(pages[page] for page in numbers))
+        offset = numbers[0] * PAGE_BYTES
         while data:
             written = os.pwrite(descriptor, data, offset)
-            data, offset = data[written:], offset + written
+            data = data[written:]
+            offset = offset + written

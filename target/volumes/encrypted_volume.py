@@ -51,14 +51,18 @@ class BlockCipher:
 
     def encrypt(self, first_block: int, data: Buffer) -> bytearray:
         """Encrypt whole blocks, numbered from ``first_block`` on."""
-        view, length, result = memoryview(data), self._block_length, bytearray()
+        view = memoryview(data)
+        length = self._block_length
+        result = bytearray()
         for at in range(0, len(view), length):
             result += self._cipher(first_block + at // length).encryptor().update(view[at : at + length])
         return result
 
     def decrypt(self, first_block: int, data: Buffer) -> bytearray:
         """Decrypt whole blocks, numbered from ``first_block`` on."""
-        view, length, result = memoryview(data), self._block_length, bytearray()
+        view = memoryview(data)
+        length = self._block_length
+        result = bytearray()
         for at in range(0, len(view), length):
             result += self._cipher(first_block + at // length).decryptor().update(view[at : at + length])
         return result
@@ -204,7 +208,8 @@ class EncryptedVolume:
         return self._cipher.encrypt(offset_bytes // self.block_length, data)
 
     def _decrypt(self, offset_bytes: int, data: Buffer) -> Buffer:
-        view, length = memoryview(data), self.block_length
+        view = memoryview(data)
+        length = self.block_length
         zeros = bytes(length)
         if view == bytes(len(view)):
             return data

@@ -107,7 +107,8 @@ class PageCache:
         """
         if not self._cachestat(offset_bytes, length_bytes):
             return False
-        first, last = offset_bytes // PAGE_BYTES, (offset_bytes + length_bytes - 1) // PAGE_BYTES
+        first = offset_bytes // PAGE_BYTES
+        last = (offset_bytes + length_bytes - 1) // PAGE_BYTES
         if self._result[0] != last - first + 1:
             return False
         try:
@@ -121,7 +122,8 @@ class PageCache:
         A write to the range then needs no read from the disk. The probe is a read with RWF_NOWAIT, because cachestat
         also counts a page that is still being read. It succeeds in a hole, and starts reading a missing page.
         """
-        descriptor, end = self._descriptor.value, offset_bytes + length_bytes
+        descriptor = self._descriptor.value
+        end = offset_bytes + length_bytes
         last_page = end - end % PAGE_BYTES
         try:
             if offset_bytes % PAGE_BYTES and not read_cached(descriptor, self._probe_buffers, offset_bytes):
@@ -139,7 +141,8 @@ class PageCache:
 
         The range is rounded outwards, because the kernel keeps a large folio that lies only partly inside it.
         """
-        start, end = start & -_MAX_FOLIO_BYTES, end + -end % _MAX_FOLIO_BYTES
+        start = start & -_MAX_FOLIO_BYTES
+        end = end + -end % _MAX_FOLIO_BYTES
         os.posix_fadvise(self._descriptor.value, start, end - start, os.POSIX_FADV_DONTNEED)
 
     def prefetch(self, extents: Iterable[tuple[int, int]]) -> None:
@@ -151,7 +154,8 @@ class PageCache:
         """Fill the result buffer for the range, and return whether the call succeeded."""
         if not self.is_supported:
             return False
-        self._range[0], self._range[1] = offset_bytes, length_bytes
+        self._range[0] = offset_bytes
+        self._range[1] = length_bytes
         if _LIBC.syscall(*self._arguments, ctypes.byref(self._result), ctypes.c_uint(0)) != 0:
             self.is_supported = ctypes.get_errno() == errno.EINTR
             return False
@@ -252,7 +256,8 @@ class FileExtents:
     def query(self, offset_bytes: int, length_bytes: int) -> list[Extent]:
         """Return contiguous, ascending, block-aligned extents of the range, at most MAX_EXTENTS of them."""
         extents: list[Extent] = []
-        position, end = offset_bytes, offset_bytes + length_bytes
+        position = offset_bytes
+        end = offset_bytes + length_bytes
         while position < end and len(extents) < MAX_EXTENTS:
             data = min(self._next_data(position), end)
             # A partly allocated block counts as mapped.

@@ -323,14 +323,19 @@ class FileVolume:
 
         If the disk hangs nevertheless, another thread takes over the loop.
         """
-        ranges, handoff, unflushed = self._admit_inline(writes), self._handoff, self.unflushed
+        ranges = self._admit_inline(writes)
+        handoff = self._handoff
+        unflushed = self.unflushed
         if ranges is None or handoff is None:
             return False
         unflushed.recent += ranges
         if len(unflushed.recent) > MAX_EXACT_RANGES:
             unflushed.compact()
-        losses, descriptor, pwrite = unflushed.loss_count, self._descriptor, os.pwrite
-        self._is_writing_inline, started = True, monotonic()
+        losses = unflushed.loss_count
+        descriptor = self._descriptor
+        pwrite = os.pwrite
+        self._is_writing_inline = True
+        started = monotonic()
         switches = _voluntary_switches() if started < self._detect_stalls_until else None
         handoff.blocking_calls.append(call := (self, started))
         if handoff.is_monitor_idle:
@@ -416,7 +421,8 @@ class FileVolume:
         return await self._run_in_thread(partial(self._read_bytes, offset_bytes, length_bytes), writes=False)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        length, writes = len(data), ((offset_bytes, data),)
+        length = len(data)
+        writes = ((offset_bytes, data),)
         if length <= _MAX_INLINE_BYTES:
             if self._is_in_memory:
                 self._write_all(data, offset_bytes)
@@ -442,7 +448,8 @@ class FileVolume:
         """Write atomically and durably: first to the atomic write log, then to the volume."""
         if self._atomic_log is None:
             self._atomic_log = AtomicWriteLog(self.real_path, self.disk_id)
-        journal, length = self._atomic_log, len(data)
+        journal = self._atomic_log
+        length = len(data)
         work = partial(self._retry_if_full, journal.write, self._descriptor, offset_bytes, data)
         # An exception may concern only the log, so only the kernel's writeback error counts as data loss.
         await self._modify_durably(offset_bytes, length, partial(self._errors.run_and_check, work), journal.thread)
@@ -531,7 +538,8 @@ class FileVolume:
         self._flush_workers.shut_down()
         if self._atomic_log is not None:
             self._atomic_log.close()
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         self._errors.close()
         if descriptor >= 0:
             os.close(descriptor)
@@ -569,7 +577,8 @@ class FileVolume:
     def _handle_writeback_errors(self) -> None:
         if self._errors_seen != self._errors.count:
             self._errors_seen = self._errors.count
-            had_lost_writes, inherited = self.has_lost_writes, self.needs_first_flush
+            had_lost_writes = self.has_lost_writes
+            inherited = self.needs_first_flush
             self.unflushed.mark_all_lost(self._size_bytes)
             self.needs_first_flush = False
             lost = self.unflushed.lost_ranges

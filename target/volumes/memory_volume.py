@@ -109,7 +109,8 @@ class MemoryVolume:
         for index in self._find_chunks(offset_bytes, length_bytes):
             base = index * CHUNK_BYTES
             for start, stop in self._mapped_ranges(self._chunks[index].mapped):
-                low, high = max(base + start, offset_bytes), min(base + stop, end)
+                low = max(base + start, offset_bytes)
+                high = min(base + stop, end)
                 if low >= high:
                     continue
                 if runs and runs[-1][1] == low:

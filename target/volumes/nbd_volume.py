@@ -171,11 +171,14 @@ class NbdVolume(NetworkVolume):
         return cls(connection, hashlib.sha256(f"{serial} {uri}".encode()).hexdigest()[:32], block_length)
 
     def _use_connection(self, connection: NbdConnection) -> None:
-        handle, nbd = connection.handle, connection.nbd
-        self._connection, connection.on_disconnect = connection, self.request_reconnect
+        handle = connection.handle
+        nbd = connection.nbd
+        self._connection = connection
+        connection.on_disconnect = self.request_reconnect
         self.backing_bytes = handle.get_size() - handle.get_size() % self.block_length
         self._max_request_bytes = min(handle.get_block_size(nbd.SIZE_MAXIMUM) or _MAX_REQUEST_BYTES, _MAX_REQUEST_BYTES)
-        self._can_flush, self._can_zero = handle.can_flush(), handle.can_zero()
+        self._can_flush = handle.can_flush()
+        self._can_zero = handle.can_zero()
         self._has_block_status = handle.can_meta_context(nbd.CONTEXT_BASE_ALLOCATION)
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
@@ -212,14 +215,16 @@ class NbdVolume(NetworkVolume):
 
     async def flush(self) -> None:
         """Flush all completed writes. Flushes are serialized, because only one of two would see a writeback error."""
-        wanted, deadline = self._flushed_count + len(self._unflushed), self._deadline()
+        wanted = self._flushed_count + len(self._unflushed)
+        deadline = self._deadline()
         async with self._flush_lock:
             if self._flushed_count < wanted:
                 await self._request(self._submit_flush, deadline)
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         """Return the extents of a range from one NBD request, as far as the reply covers it."""
-        end, entries = offset_bytes + length_bytes, list[int]()
+        end = offset_bytes + length_bytes
+        entries: list[int] = []
 
         def on_extents(context: str, offset: int, reply: list[int], error: object) -> None:
             entries[:] = reply
@@ -227,7 +232,9 @@ class NbdVolume(NetworkVolume):
         if self._has_block_status:
             arguments = min(length_bytes, _MAX_STATUS_BYTES), offset_bytes, on_extents
             await self._request(partial(self._submit, "aio_block_status", arguments))
-        mapped, at, nbd = [], offset_bytes, self._connection.nbd
+        mapped = []
+        at = offset_bytes
+        nbd = self._connection.nbd
         for length, flags in zip(entries[::2], entries[1::2], strict=True):
             if not flags & nbd.STATE_ZERO:  # a hole without the zero flag has data in a backing file
                 mapped.append((at, length))
@@ -323,7 +330,8 @@ class NbdVolume(NetworkVolume):
 
 def _check_export(connection: NbdConnection, size_bytes: int, block_length: int) -> None:
     """Raise MediumFailure if the export is too small or its minimum block size is too large for the volume."""
-    size, block = connection.handle.get_size(), connection.handle.get_block_size(connection.nbd.SIZE_MINIMUM)
+    size = connection.handle.get_size()
+    block = connection.handle.get_block_size(connection.nbd.SIZE_MINIMUM)
     if size < size_bytes:
         raise MediumFailure(f"{connection.uri} has {size} bytes, fewer than the {size_bytes} of the volume")
     if block > block_length:

@@ -93,7 +93,8 @@ class NetworkVolume:
 
     def open_gate(self) -> None:
         """Let requests pass to the server."""
-        self.is_open, self._gate_error = True, None
+        self.is_open = True
+        self._gate_error = None
         self.wake_waiters()
 
     def close_gate(self, error_type: type[VolumeError] | None = None) -> None:
@@ -101,7 +102,8 @@ class NetworkVolume:
 
         This applies to both new requests and those already waiting.
         """
-        self.is_open, self._gate_error = False, error_type
+        self.is_open = False
+        self._gate_error = error_type
         self.wake_waiters()
 
     def request_reconnect(self) -> None:

@@ -94,7 +94,8 @@ def _explain_permissions(path: Path, *, is_read_only: bool) -> UserError:
 def _find_sandbox_obstacle(path: Path, *, is_read_only: bool) -> UserError | None:
     """Return an error if ``path`` is on another mount for this process than for PID 1, as in a unit's sandbox."""
     real = Path(os.path.realpath(path))
-    own, system = _find_mount("self", real), _find_mount("1", real)
+    own = _find_mount("self", real)
+    system = _find_mount("1", real)
     if own is None or system is None:
         return None
     if own.device != system.device:

@@ -95,7 +95,8 @@ class SharedFlushes:
 
     async def _commit(self, group: Sequence[Writes]) -> list[_Outcome]:
         """Execute one group. Return the error of each member's own writes; an error of the flush is raised for all."""
-        volume, has_backlog = self._volume, self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
+        volume = self._volume
+        has_backlog = self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
         if (has_backlog or self._backlog_flushes) and any(group):
             return [
                 create_task(_apply(each, volume.write_through)) if each else self._groups.submit(()) for each in group

@@ -19,7 +19,8 @@ async def close_volumes(volumes: Mapping[str, Callable[[], Coroutine[None, None,
 
     If a disk hangs, log a warning and keep waiting for it.
     """
-    slots, closed = asyncio.Semaphore(_MAX_PARALLEL_CLOSES), set[str]()
+    slots = asyncio.Semaphore(_MAX_PARALLEL_CLOSES)
+    closed: set[str] = set()
 
     async def close(name: str) -> None:
         async with slots:  # a hung volume gives up its slot after the timeout

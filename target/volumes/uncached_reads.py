@@ -81,7 +81,9 @@ class UncachedReads:
 
     def _collect(self, batch: _Batch) -> bool:
         """Copy the extents that are cached by now. Return True if some are missing, else complete the batch."""
-        extents, results, read_now = batch.extents, batch.results, self._read_now
+        extents = batch.extents
+        results = batch.results
+        read_now = self._read_now
         for index in batch.missing:
             results[index] = read_now(*extents[index])
         batch.missing = [index for index in batch.missing if results[index] is None]

@@ -18,7 +18,8 @@ GRANULE_SHIFT: Final = 20
 """The log2 of the initial granule size, 1 MiB. The size doubles until :data:`MAX_GRANULES` are enough."""
 MAX_LOST_RANGES: Final = 16384
 """The limit on lost ranges. A rewrite that would split them into more ranges than this is ignored."""
-_OFFSET, _LENGTH = itemgetter(0), itemgetter(1)
+_OFFSET = itemgetter(0)
+_LENGTH = itemgetter(1)
 
 
 class _WriteSet:
@@ -48,7 +49,8 @@ class _WriteSet:
         longest = max(map(_LENGTH, exact))
         while longest >> self.shift > MAX_GRANULES:
             self._coarsen()
-        shift, granules = self.shift, self.granules
+        shift = self.shift
+        granules = self.granules
         granules.update([offset >> shift for offset, _ in exact])
         granules.update([(offset + length - 1) >> shift for offset, length in exact])
         if longest > 1 << shift:
@@ -184,7 +186,8 @@ def subtract_ranges(ranges: list[Range], taken: list[Range]) -> list[Range]:
             at += 1
         next_taken = at
         while next_taken < len(taken) and taken[next_taken][0] < end:
-            start, stop = taken[next_taken][0], sum(taken[next_taken])
+            start = taken[next_taken][0]
+            stop = sum(taken[next_taken])
             if start > offset:
                 result.append((offset, start - offset))
             offset = min(stop, end)

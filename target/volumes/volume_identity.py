@@ -191,7 +191,8 @@ def advance_stamp(path: Path, inode: tuple[int, int]) -> tuple[int, int]:
         status = os.fstat(descriptor)
         if (status.st_dev, status.st_ino) != inode:
             raise OSError(errno.ESTALE, "another file has replaced it")
-        mtime_ns, stamp = status.st_mtime_ns, max((read_stamp(descriptor) or 0) + 1, time.time_ns())
+        mtime_ns = status.st_mtime_ns
+        stamp = max((read_stamp(descriptor) or 0) + 1, time.time_ns())
         os.setxattr(descriptor, STAMP_XATTR, str(stamp).encode())
         os.fsync(descriptor)
     return stamp, mtime_ns

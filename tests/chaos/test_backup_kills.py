@@ -63,7 +63,8 @@ async def check_point(vault: VaultAccess, point: RecoveryPoint) -> int:
     assert not point.problem
     disks = {name: FakeDisk(SIZE_BYTES) for name in _VOLUMES}
     await download(vault, point, {name: as_image(disk) for name, disk in disks.items()}, Copier())
-    found, offsets = {name: disk.contents() for name, disk in disks.items()}, range(0, SIZE_BYTES, _WRITE_BYTES)
+    found = {name: disk.contents() for name, disk in disks.items()}
+    offsets = range(0, SIZE_BYTES, _WRITE_BYTES)
     last = max(int.from_bytes(data[at : at + 8]) for data in found.values() for at in offsets)
     expected = {name: bytearray(SIZE_BYTES) for name in _VOLUMES}
     for volume, offset_bytes, data in map(describe_write, range(1, last + 1)):
@@ -90,7 +91,8 @@ async def kill_during_transfer(installation: Installation, *, is_vault: bool) ->
     await wait_until(is_protected, within=SECONDS, what="the resync")
     before = await list_times()
     sender, *_ = await wait_until(list_senders, within=SECONDS, what="a transfer")
-    victim, killed_at = installation.oslo if is_vault else sender, time.time()
+    victim = installation.oslo if is_vault else sender
+    killed_at = time.time()
     await victim.kill()
     await victim.start()
     return all(each > killed_at for each in await list_times() - before)
@@ -103,7 +105,8 @@ async def wait_for_new_point(installation: Installation) -> str:
 
 @pytest.mark.slow
 async def test_every_point_is_a_state_of_the_group_despite_kills(tmp_path: Path) -> None:
-    acknowledged, kills = list[int](), list[bool]()
+    acknowledged: list[int] = []
+    kills: list[bool] = []
     lower_limits: dict[str, int] = {}  # the writes that were acknowledged before a point began, by its ID
     async with running_installation(tmp_path, keep="500s") as installation, asyncio.TaskGroup() as tasks:
         host = tasks.create_task(write_in_order(installation, acknowledged))

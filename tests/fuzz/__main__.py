@@ -15,7 +15,9 @@ from storage_model.errors import PairvolError
 from tests.fuzz.campaign import Campaign
 from tests.fuzz.episodes import EPISODES
 
-_FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
+_FAILED = 1
+_USAGE = 2
+_INTERRUPTED = 130
 _SEEDS = 1 << 32
 
 

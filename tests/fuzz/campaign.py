@@ -159,7 +159,8 @@ class Campaign:
     def _progress(self) -> str:
         assert self._context is not None and self._canary is not None
         seconds = int(time.monotonic() - self._started)
-        array, sent = self._context.array, self._context.sent
+        array = self._context.array
+        sent = self._context.sent
         return (
             f"{seconds // 60:3d}:{seconds % 60:02d}  {sum(self.episodes.values())} episodes,"
             f" {sent['commands']} commands, {sent['PDUs']} PDUs, {sent['login requests']} login requests;"
@@ -169,7 +170,8 @@ class Campaign:
 
     def summary(self) -> str:
         """Return the multi-line final report."""
-        context, canary = self._context, self._canary
+        context = self._context
+        canary = self._canary
         if context is None or canary is None:
             return "the campaign did not begin"
         verdict = trend(self.samples)

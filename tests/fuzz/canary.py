@@ -16,8 +16,11 @@ BLOCK = 512
 BLOCKS = 64
 ANSWER_SECONDS = 10.0
 _PAUSE = 0.1
-_GOOD, _CHECK_CONDITION, _RESERVATION_CONFLICT = 0, 2, 0x18
-_UNIT_ATTENTION, _NOT_READY = 6, 2
+_GOOD = 0
+_CHECK_CONDITION = 2
+_RESERVATION_CONFLICT = 0x18
+_UNIT_ATTENTION = 6
+_NOT_READY = 2
 _TRIES = 50
 _ACTIVE_GROUPS = bytes(4) + b"\0\0\0\1" + b"\0\0\0\2"
 
@@ -68,7 +71,8 @@ class Canary:
         if self._session is not None:
             with contextlib.suppress(SessionError):
                 self._session.close()
-            self._session, self._lost_at = None, time.monotonic()
+            self._session = None
+            self._lost_at = time.monotonic()
 
     async def close(self) -> None:
         if self._session is not None:
@@ -122,7 +126,8 @@ class Canary:
         return outcome
 
     async def _write(self, lba: int) -> None:
-        version, self._next_version = self._next_version, self._next_version + 1
+        version = self._next_version
+        self._next_version = self._next_version + 1
         self._versions[lba].add(version)
         await self._execute(b"\x2a\0" + lba.to_bytes(4, "big") + b"\0\0\1\0", version.to_bytes(8, "big") * (BLOCK // 8))
         self._versions[lba] = {version}

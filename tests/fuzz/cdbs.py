@@ -12,7 +12,8 @@ from tests.fuzz.parameter_lists import PARAMETER_LISTS, Landmarks
 
 LARGEST_TRANSFER_BYTES = 192 << 10
 REPORT_SUPPORTED_OPERATION_CODES = (0xA3, 0x0C)
-_ALL_COMMANDS_HEADER, _DESCRIPTOR = 4, 8
+_ALL_COMMANDS_HEADER = 4
+_DESCRIPTOR = 8
 # LBA and number of blocks, by the group code of the operation code (SPC-4 4.2.5.1).
 _LBA_FIELDS = {0: (1, 4), 1: (2, 6), 2: (2, 6), 4: (2, 10), 5: (2, 6)}
 _COUNT_FIELDS = {0: (4, 5), 1: (7, 9), 2: (7, 9), 4: (10, 14), 5: (6, 10)}
@@ -101,7 +102,8 @@ class CdbGrammar:
         cdb[0] = known.opcode
         if known.service_action is not None:
             self._set_service_action(cdb, known)
-        data_out, data_in_length = b"", number(rng, 16, 0, 4, 8, 36, 255, 512)
+        data_out = b""
+        data_in_length = number(rng, 16, 0, 4, 8, 36, 255, 512)
         parameters = PARAMETER_LISTS.get((known.opcode, known.service_action))
         if parameters is not None:
             data_out = parameters.make(rng, self._landmarks)
@@ -127,7 +129,8 @@ class CdbGrammar:
 
     def _blocks(self, rng: random.Random, cdb: bytearray) -> tuple[bytes, int]:
         """Set a mostly valid LBA and block count in ``cdb``; return the Data-Out and the Data-In length."""
-        marks, group = self._landmarks, cdb[0] >> 5
+        marks = self._landmarks
+        group = cdb[0] >> 5
         most = LARGEST_TRANSFER_BYTES // marks.block_length
         count = rng.choice((0, 1, 1, 2, 8, most, number(rng, 8)))
         inside = rng.randrange(max(marks.blocks - count, 1))

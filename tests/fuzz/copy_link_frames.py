@@ -7,7 +7,9 @@ from storage_model.protocol.hello_frames import AdvertisedPair, Hello
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, encode_parts
 from tests.fuzz.chance import content, damaged, number
 
-SERIAL, PEER_SERIAL = "30097", "30096"  # the array with the higher serial number listens
+# the array with the higher serial number listens
+SERIAL = "30097"
+PEER_SERIAL = "30096"
 LDEV = 60
 
 

@@ -107,10 +107,8 @@ async def login_text(rng: random.Random, context: FuzzContext) -> None:
     """Send random, mostly invalid login requests, sometimes with correct CHAP."""
     connection = await FuzzConnection.open(rng.choice(context.array.addresses), context.responses)
     with_chap = rng.random() < 0.4
-    name, isid = (
-        f"{FUZZ}-chap-{rng.randrange(3)}" if with_chap else f"{FUZZ}-{rng.randrange(4)}",
-        rng.randbytes(6),
-    )
+    name = f"{FUZZ}-chap-{rng.randrange(3)}" if with_chap else f"{FUZZ}-{rng.randrange(4)}"
+    isid = rng.randbytes(6)
     names = {"InitiatorName": name, "TargetName": context.array.iqn}
     if rng.random() < 0.2:
         names = {"InitiatorName": name, "SessionType": "Discovery"}
@@ -256,7 +254,8 @@ async def pdu_stream(rng: random.Random, context: FuzzContext) -> None:
 async def text_phase(rng: random.Random, context: FuzzContext) -> None:
     """Fuzz text negotiation in the full feature phase of a normal or discovery session."""
     connection = await _logged_in(rng, context, discovery=rng.random() < 0.5)
-    ttt, cmd_sn = RESERVED_TAG, 1
+    ttt = RESERVED_TAG
+    cmd_sn = 1
     try:
         for _ in range(rng.choice((1, 5, 40))):
             request = text_request(rng, cmd_sn, ttt)

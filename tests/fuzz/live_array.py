@@ -14,8 +14,10 @@ from target.harness.processes import free_port
 
 END_SECONDS = 5.0
 PROTECTED_BYTES = 8 << 20
-CHAP_USER, CHAP_SECRET = "fuzz", b"correct horse battery"
-CANARY, FUZZ = "iqn.2026-11.org.example:canary", "iqn.2026-11.org.example:fuzz"
+CHAP_USER = "fuzz"
+CHAP_SECRET = b"correct horse battery"
+CANARY = "iqn.2026-11.org.example:canary"
+FUZZ = "iqn.2026-11.org.example:fuzz"
 LUNS = (0, 1, 2, 3, 4, 5, 7, 8)
 PAIRED_BYTES = 4 << 20
 CANARY_LUN = 6
@@ -26,7 +28,9 @@ def _configuration(directory: Path, link_port: int) -> str:
     def volume(name: str, lun: int, size: str | None, **keys: object) -> str:
         return section("[[volumes]]", name=name, lun=lun, size=size, file=f"{name}.img", **keys)
 
-    iqn, portals, secret = "iqn.2026-11.org.pairvol:fuzzed", ["127.0.0.1:0"], directory / "secret"
+    iqn = "iqn.2026-11.org.pairvol:fuzzed"
+    portals = ["127.0.0.1:0"]
+    secret = directory / "secret"
     sections = [
         section("[array]", iqn=iqn, serial="30097", state_dir=directory, background_rate="1GiB", portals=portals),
         section("[remote_copy]", listen=f"127.0.0.1:{link_port}", peer="127.0.0.1:9", peer_serial="30096"),
@@ -74,7 +78,8 @@ class LiveArray(ArrayProgram):
 
     async def _follow_log(self) -> None:
         """Check each new log line until the array has exited."""
-        rest, is_running = b"", True
+        rest = b""
+        is_running = True
         with self.process.log.open("rb") as log:
             while is_running:
                 await asyncio.sleep(_LOG_POLL_SECONDS)
@@ -107,7 +112,8 @@ class LiveArray(ArrayProgram):
 
     def descriptors(self) -> list[str]:
         """Return the link target of each open file descriptor of the array."""
-        directory, found = Path(f"/proc/{self.process.pid}/fd"), []
+        directory = Path(f"/proc/{self.process.pid}/fd")
+        found = []
         with contextlib.suppress(OSError):
             for name in os.listdir(directory):
                 with contextlib.suppress(OSError):  # closed in the meantime

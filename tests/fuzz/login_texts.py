@@ -100,7 +100,9 @@ def text_request(rng: random.Random, cmd_sn: int, ttt: int) -> TextRequestPdu:
 def chap_response(identifier: str, secret: bytes, challenge: str) -> str:
     """Compute CHAP_R with MD5 (RFC 1994). An unparsable challenge gives a wrong response instead of an error."""
     try:
-        number_, bytes_ = int(identifier, 0) & 0xFF, bytes.fromhex(challenge[2:])
+        number_ = int(identifier, 0) & 0xFF
+        bytes_ = bytes.fromhex(challenge[2:])
     except ValueError:
-        number_, bytes_ = 0, b""
+        number_ = 0
+        bytes_ = b""
     return "0x" + md5(bytes((number_,)) + secret + bytes_, usedforsecurity=False).hexdigest()

@@ -25,7 +25,8 @@ class Trend:
         return self.after - self.before <= max(ALLOWED_GROWTH_BYTES, self.before * ALLOWED_GROWTH_SHARE)
 
     def __str__(self) -> str:
-        before, after = self.before / _MEBIBYTE, self.after / _MEBIBYTE
+        before = self.before / _MEBIBYTE
+        after = self.after / _MEBIBYTE
         return f"{before:.1f} MiB after the warm-up, {after:.1f} MiB at the end ({after - before:+.1f})"
 
 

@@ -20,7 +20,8 @@ from tests.fuzz.cdbs import CdbGrammar, Command
 from tests.fuzz.chance import content, damaged, number
 from tests.fuzz.login_texts import text_request
 
-_LOGOUT, _RESETS = 0.01, (1, 2, 3, 4, 5, 6, 8)
+_LOGOUT = 0.01
+_RESETS = (1, 2, 3, 4, 5, 6, 8)
 TARGET_COLD_RESET = 7
 
 
@@ -39,7 +40,8 @@ class StreamState:
 
     def next_cmd_sn(self, rng: random.Random, immediate: bool) -> int:
         """Return a CmdSN, which is the next in order 97 % of the time."""
-        kind, cmd_sn = rng.random(), self.cmd_sn
+        kind = rng.random()
+        cmd_sn = self.cmd_sn
         if kind < 0.97:
             self.cmd_sn = self.cmd_sn + (not immediate) & 0xFFFFFFFF
             return cmd_sn
@@ -143,7 +145,10 @@ def _data_out(rng: random.Random, state: StreamState) -> DataOutPdu:
         itt, ttt, offset, length = state.r2ts.popleft() if rng.random() < 0.7 else state.r2ts[0]
         length = min(length, 65536)
     else:
-        itt, ttt, offset, length = rng.choice(state.itts), RESERVED_TAG, rng.choice((0, 512, 8192)), 512
+        itt = rng.choice(state.itts)
+        ttt = RESERVED_TAG
+        offset = rng.choice((0, 512, 8192))
+        length = 512
     match rng.randrange(8):
         case 0:
             offset = number(rng, 32, offset)

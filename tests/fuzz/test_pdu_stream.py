@@ -102,7 +102,8 @@ class Wire:
         self.connection.complete(event, outcome)
 
     async def finish_held(self) -> None:
-        held, self.held = self.held, []
+        held = self.held
+        self.held = []
         for event in held:
             await self.finish(event)
         await self._do(self.connection.next_events())

@@ -106,7 +106,8 @@ class WaitingCommandBench(CopyBench):
 
     def draw(self) -> ScsiTask:
         self.tag += 1
-        nexus, lun = self.rng.choice(NEXUSES), self.rng.choice((0, 0, 0, 1))
+        nexus = self.rng.choice(NEXUSES)
+        lun = self.rng.choice((0, 0, 0, 1))
         weights, draws = zip(*self._draws, strict=True)
         cdb, data = self.rng.choices(draws, weights)[0](nexus, lun)
         attribute = self.rng.choices(ATTRIBUTES, (8, 2, 1))[0]

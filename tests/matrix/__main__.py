@@ -79,7 +79,8 @@ async def _run_and_report(cell: Cell) -> set[Property | None]:
 
 
 async def _run_cells(cells: list[Cell], jobs: int, seconds: float) -> int:
-    pending, deadline = iter(cells), time.monotonic() + seconds
+    pending = iter(cells)
+    deadline = time.monotonic() + seconds
     results: list[set[Property | None]] = []
 
     async def work() -> None:
@@ -87,8 +88,10 @@ async def _run_cells(cells: list[Cell], jobs: int, seconds: float) -> int:
             results.append(await _run_and_report(cell))
 
     await asyncio.gather(*(work() for _ in range(jobs)))
-    counts, passed = Counter(each for result in results for each in result), results.count(set())
-    failed, total = len(results) - passed - counts[None], len(list(list_cells()))
+    counts = Counter(each for result in results for each in result)
+    passed = results.count(set())
+    failed = len(results) - passed - counts[None]
+    total = len(list(list_cells()))
     print(f"{len(results)} of {total} cells run: {passed} passed, {failed} failed, {counts[None]} broken")
     for each in Property:
         print(f"  property {each.value} {each.name:9} is violated in {counts[each]}")
@@ -112,7 +115,8 @@ async def _run_mutants() -> int:
 
 def main() -> int:
     """Run the selected cells. Return 0 if all pass, 1 if any fails or is broken, and 2 if a pattern matches nothing."""
-    args, cells = _parse_arguments(), list(list_cells())
+    args = _parse_arguments()
+    cells = list(list_cells())
     if args.mutants:
         return asyncio.run(_run_mutants())
     for pattern in args.patterns:
@@ -125,7 +129,8 @@ def main() -> int:
         print(*cells, sep="\n")
         return 0
     with contextlib.closing(ForkServer()) as server, cli_in_threads():
-        processes.spawn, seconds = server.spawn, args.minutes * 60
+        processes.spawn = server.spawn
+        seconds = args.minutes * 60
         return asyncio.run(_run_random(args.seed, seconds) if args.random else _run_cells(cells, args.jobs, seconds))
 
 

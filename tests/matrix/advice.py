@@ -49,7 +49,8 @@ async def run_confirmed(installation: Installation, site: ManagedSite, line: str
         done = await installation.cli(site, f"{line} --yes-i-know {words[2]}" if is_prompted else line)
         if is_success(line, done) or not (option := find_confirmation(line, done.error)):
             break
-        line, warning = f"{line} {option}", f"{warning} {done.output} {done.error}"
+        line = f"{line} {option}"
+        warning = f"{warning} {done.output} {done.error}"
     if is_success(line, done) and any(each in line for each in _CONFIRMATIONS):
         _accept_losses(installation, line, warning)
     return done
@@ -87,7 +88,8 @@ def _holds(installation: Installation, condition: str, is_only_choice: bool, los
 def _list_advice(installation: Installation, site: str, finding: dict[str, Any], lost_site: str) -> Iterator[_Advice]:
     sources = [fix for fix in finding["fixes"] if "keep the data of" in fix["condition"]]
     for fix in finding["fixes"]:
-        condition, command = fix["condition"], fix["command"]
+        condition = fix["condition"]
+        command = fix["command"]
         if command.startswith("pairvol") and _holds(installation, condition, len(sources) == 1, lost_site):
             named = re.search(r"(?:^At|, at|run at) (berlin|paris)", condition)
             where = installation.good_site if "site that has the data" in condition else named[1] if named else site
@@ -122,10 +124,12 @@ async def recover(installation: Installation, interrupted: str) -> None:
     started_at = changed_at = time.monotonic()
     previous: set[str] = set()
     while findings := await _list_findings(installation):
-        now, texts = time.monotonic(), {f"{each['subject']}: {each['text']}" for _, each in findings}
+        now = time.monotonic()
+        texts = {f"{each['subject']}: {each['text']}" for _, each in findings}
         if texts != previous:
             installation.log("\n    ".join(["findings:", *(_describe(*each) for each in findings)]))
-            previous, changed_at = texts, now
+            previous = texts
+            changed_at = now
         advised = [each for site, finding in findings for each in _list_advice(installation, site, finding, "")]
         if interrupted and any("repeat" in str(finding) for _, finding in findings):
             advised.insert(0, _Advice(installation.here.site, "", interrupted))

@@ -67,7 +67,8 @@ async def _becomes_true(condition: Callable[[], Awaitable[object]]) -> bool:
 
 class _Trial:
     def __init__(self, cell: Cell, installation: Installation) -> None:
-        self._invocation, self._installation = cell.invocation, installation
+        self._invocation = cell.invocation
+        self._installation = installation
         self._state = cell.state(installation)
         self._check = installation.check
         self._has_succeeded = False
@@ -80,7 +81,8 @@ class _Trial:
         return self._installation.oslo if self._invocation.is_at_vault else self._installation.here
 
     async def run(self) -> None:
-        installation, state = self._installation, self._state
+        installation = self._installation
+        state = self._state
         line = await self._set_up()
         served_at = installation.running_sites
         if not state.spares_bystander:
@@ -111,7 +113,8 @@ class _Trial:
 
     async def _set_up(self) -> str:
         """Bring a new installation into the state, and return the command line."""
-        installation, state = self._installation, self._state
+        installation = self._installation
+        state = self._state
         await state.provide_disk()
         await installation.start(has_link_proxy=state.has_link_proxy, copy_rate=state.copy_rate)
         await installation.add_volumes(is_db_paired=state.is_db_paired_at_first)
@@ -130,7 +133,8 @@ class _Trial:
         return is_success(line, await run_confirmed(self._installation, self._installation.here, line))
 
     async def _fill_in(self, line: str) -> str:
-        installation, state = self._installation, self._state
+        installation = self._installation
+        state = self._state
         jobs = (await installation.query(installation.here, "job list"))["jobs"] if "{job}" in line else []
         return line.format(
             job=jobs[0]["id"] if jobs else 0,
@@ -145,7 +149,9 @@ class _Trial:
         )
 
     async def _place_host(self) -> None:
-        installation, state, db = self._installation, self._state, self._installation.db
+        installation = self._installation
+        state = self._state
+        db = self._installation.db
         await db.host.log_out()
         for site in state.list_host_sites():
             await db.host.find_path(site, db.lun)
@@ -155,7 +161,8 @@ class _Trial:
 
     @contextlib.asynccontextmanager
     async def _writing_to_bystander(self) -> AsyncIterator[None]:
-        installation, is_done = self._installation, asyncio.Event()
+        installation = self._installation
+        is_done = asyncio.Event()
 
         async def keep_writing() -> None:
             acknowledged_at = time.monotonic()
@@ -177,7 +184,8 @@ class _Trial:
             await writer
 
     async def _run_command(self, line: str) -> None:
-        installation, invocation = self._installation, self._invocation
+        installation = self._installation
+        invocation = self._invocation
         if has_option(line, "--dry-run"):
             before = await self._has_effect(self._site)
             plan = await installation.cli(self._site, f"{line} --dry-run")
@@ -219,7 +227,9 @@ class _Trial:
         self._state.check_failure()
 
     async def _check_after_command(self) -> None:
-        installation, state, db = self._installation, self._state, self._installation.db
+        installation = self._installation
+        state = self._state
+        db = self._installation.db
         if self._has_succeeded and self._invocation.effect is not None and not state.stops_peer:
             self._check(await self._has_effect(self._site), Property.TRUTHFUL, "success, but no effect")
         if not state.is_db_usable:
@@ -242,7 +252,8 @@ class _Trial:
         )
 
     async def _check_after_recovery(self) -> None:
-        installation, invocation = self._installation, self._invocation
+        installation = self._installation
+        invocation = self._invocation
         if invocation.effect is not None and invocation.scope is not Scope.UNTIL_RECOVERY:
             is_shared = invocation.scope is Scope.BOTH and installation.kind in PAIRED
             sites = installation.running_sites if is_shared else [self._site]

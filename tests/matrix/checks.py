@@ -9,7 +9,8 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
     """Check the WWID and the data on each active path. The host adopts an announced WWID."""
     found = {site: await volume.host.find_path(site, volume.lun) for site in installation.running_sites}
     paths = {site: path for site, path in found.items() if path is not None}
-    wwids, active = [path.wwid for path in paths.values()], [path.wwid for path in paths.values() if path.is_active]
+    wwids = [path.wwid for path in paths.values()]
+    active = [path.wwid for path in paths.values() if path.is_active]
     if active and volume.wwid not in active:
         if may_change_wwid or (volume is installation.db and installation.confirmed):
             volume.wwid = active[0]
@@ -34,7 +35,8 @@ async def check_healthy_volume(installation: Installation, volume: Volume, *, is
     for site in installation.running_sites:
         if not (row := await installation.find_volume(site, volume.name)):
             continue
-        name, path = f"{volume.name} at {site.site}", await volume.host.find_path(site, volume.lun)
+        name = f"{volume.name} at {site.site}"
+        path = await volume.host.find_path(site, volume.lun)
         is_usable = (
             path is not None and path.wwid == volume.wwid and (path.is_active or row["mode"] == "active/passive")
         )
@@ -54,7 +56,8 @@ async def check_snapshots(installation: Installation) -> None:
     """
     listed = await installation.list_snapshots(installation.here)
     for snapshot in installation.snapshots:
-        volume, site = snapshot.volume, installation.sites[snapshot.site]
+        volume = snapshot.volume
+        site = installation.sites[snapshot.site]
         checked = Property.NO_LOSS if volume is installation.db else Property.ISOLATED
         name = f"snapshot {snapshot.name} of {volume.name} at {site.site}"
         row = listed.get((volume.name, snapshot.name, site.site), {"state": "gone"})

@@ -22,7 +22,8 @@ class _ThreadStream:
     """A stream that writes to the current thread's buffer ``name``, or else to ``default``."""
 
     def __init__(self, name: str, default: TextIO) -> None:
-        self._name, self._default = name, default
+        self._name = name
+        self._default = default
 
     def __getattr__(self, attribute: str) -> Any:
         return getattr(getattr(_captured, self._name, self._default), attribute)
@@ -40,7 +41,8 @@ def cli_in_threads() -> Iterator[None]:
 
 
 def _run(arguments: list[str]) -> ProcessResult:
-    _captured.output, _captured.error = io.StringIO(), io.StringIO()
+    _captured.output = io.StringIO()
+    _captured.error = io.StringIO()
     try:
         status = main(arguments)
     except SystemExit as usage_error:

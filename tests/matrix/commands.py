@@ -138,7 +138,8 @@ def _expect_restore(name: str = "") -> Callable[[Installation, bool], Awaitable[
 
     async def expect(installation: Installation, has_succeeded: bool) -> None:
         source = installation.get_snapshot(name) if name else installation.points[0]
-        contents, restored = installation.db.contents, copy.deepcopy(source.contents.images)
+        contents = installation.db.contents
+        restored = copy.deepcopy(source.contents.images)
         contents.images = restored if has_succeeded else restored + contents.images
         if has_succeeded:
             installation.good_site = installation.here.site

@@ -18,7 +18,8 @@ ZEROS = ""
 """The label of a region that has only zeros."""
 FOREIGN = "foreign"
 """The label of the data on a disk that belongs to another system."""
-GOOD, CONFLICT = "GOOD", ScsiStatus.RESERVATION_CONFLICT.name
+GOOD = "GOOD"
+CONFLICT = ScsiStatus.RESERVATION_CONFLICT.name
 _BLOCKS_PER_REGION = REGION_BYTES // 512
 _LABEL_BYTES = 32
 _TIMEOUT_SECONDS = 5.0
@@ -134,18 +135,21 @@ class Host:
     async def write(self, site: ManagedSite, lun: int, regions: range, label: str) -> str:
         """Write with FUA, or unmap if the label is ZEROS, and return the outcome."""
         if label == ZEROS and regions:
-            first, count = regions.start * _BLOCKS_PER_REGION, len(regions) * _BLOCKS_PER_REGION
+            first = regions.start * _BLOCKS_PER_REGION
+            count = len(regions) * _BLOCKS_PER_REGION
             descriptor = bytes.fromhex("0016 0010 00000000") + first.to_bytes(8) + count.to_bytes(4) + bytes(4)
             return (await self.send(site, lun, bytes.fromhex("42 00 00000000 00 0018 00"), descriptor))[0]
         return (await self.send(site, lun, _encode_cdb(0x2A, regions, 0x08), encode_region(label) * len(regions)))[0]
 
     async def reserve(self, site: ManagedSite, lun: int) -> str:
         """Register with APTPL, take a Write Exclusive, Registrants Only reservation, and return the outcome."""
-        key, cdb = (7).to_bytes(8), "5f {:02x} 05 0000 00000018 00"
+        key = (7).to_bytes(8)
+        cdb = "5f {:02x} 05 0000 00000018 00"
         await self.send(site, lun, bytes.fromhex(cdb.format(6)), bytes(8) + key + bytes.fromhex("00000000 01000000"))
         return (await self.send(site, lun, bytes.fromhex(cdb.format(1)), key + bytes(16)))[0]
 
 
 def _encode_cdb(operation_code: int, regions: range, flags: int = 0) -> bytes:
-    first, count = regions.start * _BLOCKS_PER_REGION, len(regions) * _BLOCKS_PER_REGION
+    first = regions.start * _BLOCKS_PER_REGION
+    count = len(regions) * _BLOCKS_PER_REGION
     return bytes((operation_code, flags)) + first.to_bytes(4) + bytes(1) + count.to_bytes(2) + bytes(1)

@@ -103,14 +103,20 @@ class Installation:
     """berlin and paris with a witness. ``db`` is created at berlin, on ``disk``. The command runs at ``here``."""
 
     def __init__(self, directory: Path, kind: Kind, site: str, cleanup: AsyncExitStack) -> None:
-        self.directory, self.kind, self.cleanup = directory, kind, cleanup
+        self.directory = directory
+        self.kind = kind
+        self.cleanup = cleanup
         self.sites = ManagedSites(directory)
         self.disk = directory / "disk"
         self.link: LinkProxy | None = None
-        self.db, self.other = Volume("db", 0, Host("node")), Volume("other", 1, Host("bystander"))
-        self.backup_host, self.new_host = Host("backup"), Host("new")
+        self.db = Volume("db", 0, Host("node"))
+        self.other = Volume("other", 1, Host("bystander"))
+        self.backup_host = Host("backup")
+        self.new_host = Host("new")
         self.snapshots: list[Snapshot] = []
-        self.oslo, self.vault_link, self.token = ManagedSite(directory, "oslo"), LinkProxy(), ""
+        self.oslo = ManagedSite(directory, "oslo")
+        self.vault_link = LinkProxy()
+        self.token = ""
         """The vault, which runs only in the cells that need it, and the proxy and token by which the sites reach it."""
         self.points: list[Snapshot] = []
         """The recovery points whose data is known, oldest first."""
@@ -154,7 +160,8 @@ class Installation:
 
     async def start(self, *, has_link_proxy: bool, copy_rate: str) -> None:
         """Set up and start both sites, without volumes."""
-        berlin, paris = self.sites.berlin, self.sites.paris
+        berlin = self.sites.berlin
+        paris = self.sites.paris
         self.cleanup.push_async_callback(self.sites.stop)
         self.cleanup.push_async_callback(self._kill_all)
         await self.sites.witness.start()
@@ -183,7 +190,8 @@ class Installation:
 
     async def add_volumes(self, *, is_db_paired: bool) -> None:
         """Add both volumes and their hosts, write data, and take a snapshot of the bystander."""
-        berlin, file = self.sites.berlin, self.disk / "db.img"
+        berlin = self.sites.berlin
+        file = self.disk / "db.img"
         if self.kind is Kind.ENCRYPTED:
             settings = f'name = "db"\nlun = 0\nsize = "{VOLUME_BYTES}"\nfile = "{file}"\nencrypted = true'
             berlin.use_file(f"{self._array_section}[[volumes]]\n{settings}\n")

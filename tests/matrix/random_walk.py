@@ -27,7 +27,8 @@ from tests.matrix.installation import Installation, Kind, Property, Snapshot, Vi
 _FAULTS = ("kill", "kill both", "stop", "pause", "link cut", "power cut", "power cut")
 _MAX_ATTEMPTS = 4
 _MAX_SNAPSHOTS = 4
-_EXT4_IOC_SHUTDOWN, _WITHOUT_JOURNAL_FLUSH = 0x8004587D, (2).to_bytes(4, sys.byteorder)
+_EXT4_IOC_SHUTDOWN = 0x8004587D
+_WITHOUT_JOURNAL_FLUSH = (2).to_bytes(4, sys.byteorder)
 _WITH_BOOT_ID = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
 
 
@@ -36,7 +37,8 @@ class _Machine(ManagedSite):
 
     def __init__(self, directory: Path, site: str, machine: str) -> None:
         super().__init__(directory, site, machine)
-        self.mount, self._image = directory / machine, directory / f"{machine}.ext4"
+        self.mount = directory / machine
+        self._image = directory / f"{machine}.ext4"
         self.state = self.mount / "state"
         self.arguments = ["--state-dir", str(self.state)]
         self._boot_id = directory / f"{machine}.boot"
@@ -70,14 +72,16 @@ class _Machine(ManagedSite):
 class _Walk:
     def __init__(self, installation: Installation, seed: int) -> None:
         self._installation = installation
-        self._random, self._write_random = random.Random(seed), random.Random(-seed)
+        self._random = random.Random(seed)
+        self._write_random = random.Random(-seed)
         self._writing = asyncio.Lock()
         self._size_bytes = VOLUME_BYTES
         self._number = 0
         self.counts: Counter[str] = Counter()
 
     async def run(self, seconds: float) -> None:
-        installation, deadline = self._installation, time.monotonic() + seconds
+        installation = self._installation
+        deadline = time.monotonic() + seconds
         installation.sites.berlin = berlin = await self._install("berlin")
         installation.sites.paris = await self._install("paris")
         installation.disk = berlin.mount
@@ -107,11 +111,13 @@ class _Walk:
         return self._installation.sites[self._random.choice(("berlin", "paris"))]
 
     async def _keep_writing(self) -> None:
-        installation, pick = self._installation, self._write_random
+        installation = self._installation
+        pick = self._write_random
         while True:
             await asyncio.sleep(pick.uniform(0.02, 0.2))
             async with self._writing:
-                volume, first = pick.choice((installation.db, installation.other)), pick.randrange(REGIONS - 1)
+                volume = pick.choice((installation.db, installation.other))
+                first = pick.randrange(REGIONS - 1)
                 installation.good_site = pick.choice(("berlin", "paris"))  # the path that the host tries first
                 regions = range(first, first + pick.choice((1, 2)))
                 self.counts["writes"] += await installation.write(volume, regions, is_unmap=pick.random() < 0.15)
@@ -125,7 +131,8 @@ class _Walk:
                 if labels := await volume.host.read(installation.here, volume.lun):
                     volume.contents = Contents([[{each} for each in labels]], [{each} for each in labels])
         await check_snapshots(installation)
-        installation.confirmed, listed = "", await installation.list_snapshots(installation.here)
+        listed = await installation.list_snapshots(installation.here)
+        installation.confirmed = ""
         for snapshot in list(installation.snapshots):
             if listed.get((snapshot.volume.name, snapshot.name, snapshot.site), {}).get("state") == "valid":
                 snapshot.may_be_lost = False
@@ -162,7 +169,9 @@ class _Walk:
 
     async def _run(self, line: str, site: ManagedSite | None = None, *, attempts: int = _MAX_ATTEMPTS) -> bool:
         """Run a command, usually under a fault, and repeat it after the recovery. Return True if it has succeeded."""
-        installation, pick, site = self._installation, self._random, site or self._pick_site()
+        installation = self._installation
+        pick = self._random
+        site = site or self._pick_site()
         self.counts["commands"] += 1
         async with asyncio.TaskGroup() as tasks:
             if pick.random() < 0.7:
@@ -188,7 +197,9 @@ class _Walk:
         await self._run(f"volume move db --site {site.site} --file {site.state}/disk-{self._number}.img", site)
 
     async def _take_snapshot(self) -> None:
-        installation, site, name = self._installation, self._pick_site(), f"s{self._number}"
+        installation = self._installation
+        site = self._pick_site()
+        name = f"s{self._number}"
         if len(installation.snapshots) >= _MAX_SNAPSHOTS:
             deleted = self._random.choice(installation.snapshots)
             deleted.may_be_lost = True
@@ -201,12 +212,14 @@ class _Walk:
             installation.snapshots.append(snapshot)
 
     async def _restore(self) -> None:
-        installation, db = self._installation, self._installation.db
+        installation = self._installation
+        db = self._installation.db
         if snapshots := [each for each in installation.snapshots if each.volume is db]:
             snapshot = self._random.choice(snapshots)
             async with self._writing:
                 await db.host.log_out()
-                before, installation.good_site = db.contents.images, snapshot.site
+                before = db.contents.images
+                installation.good_site = snapshot.site
                 line = f"snapshot restore db {snapshot.name}"
                 is_restored = await self._run(line, installation.sites[snapshot.site], attempts=1)
                 db.contents.images = copy.deepcopy(snapshot.contents.images) + ([] if is_restored else before)
@@ -214,7 +227,8 @@ class _Walk:
                 await check_data(installation, db, may_change_wwid=True)
 
     async def _add_and_remove(self) -> None:
-        name, host = f"v{self._number}", self._installation.new_host.iqn
+        name = f"v{self._number}"
+        host = self._installation.new_host.iqn
         await self._run(f"volume add {name} 1M --active-active --group other")
         await self._run(f"host add {host} --volume {name} --no-chap --near berlin")
         await self._run(f"host remove {host}")
@@ -230,7 +244,8 @@ class _Walk:
         await self._run("pair split db", attempts=1)
 
     async def _replace_site(self) -> None:
-        installation, lost = self._installation, self._pick_site()
+        installation = self._installation
+        lost = self._pick_site()
         survivor = installation.peer if lost is installation.here else installation.here
         await lost.kill()
         async with self._writing:

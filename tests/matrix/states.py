@@ -134,7 +134,8 @@ class PeerReplaced(State):
     name = "peer-replaced"
 
     async def enter(self) -> None:
-        installation, lost = self.installation, self.installation.peer
+        installation = self.installation
+        lost = self.installation.peer
         await lost.kill()
         await installation.must_write(installation.other, range(1))
         await take_over(installation, installation.here, lost.site)
@@ -196,7 +197,8 @@ async def _fill(disk: Path, free_bytes: int) -> None:
     """Give all but ``free_bytes`` of a file system to the file ``ballast``."""
     await run_tool("sync", "--file-system", disk)  # ext4 frees blocks at its next commit
     with (disk / "ballast").open("wb") as ballast:
-        size_bytes, step_bytes = 0, 1 << 20
+        size_bytes = 0
+        step_bytes = 1 << 20
         while step_bytes >= 4096:
             try:
                 os.posix_fallocate(ballast.fileno(), size_bytes, step_bytes)
@@ -278,7 +280,8 @@ class StoreHung(State):
     _server: ChildProcess
 
     async def provide_disk(self) -> None:
-        directory, disk = self.installation.directory, self.installation.disk
+        directory = self.installation.directory
+        disk = self.installation.disk
         for each in (disk, directory / "server"):
             each.mkdir()
         command = ["bindfs", "-f", str(directory / "server"), str(disk)]
@@ -301,7 +304,8 @@ class MovedAway(State):
     moved = ""
 
     async def enter(self) -> None:
-        installation, berlin = self.installation, self.installation.sites.berlin
+        installation = self.installation
+        berlin = self.installation.sites.berlin
         await installation.other.host.log_out()
         await berlin.stop()
         with contextlib.suppress(FileNotFoundError):
@@ -345,7 +349,8 @@ class StoreForeign(MovedAway):
     async def repair(self) -> None:
         installation = self.installation
         if self._is_mirrored:
-            installation.lost_disk_site, installation.good_site = "berlin", "paris"
+            installation.lost_disk_site = "berlin"
+            installation.good_site = "paris"
             installation.excuse_snapshots("berlin", installation.db)
         else:
             await super().repair()
@@ -413,7 +418,8 @@ class HostDead(State):
     is_host_fenced = True
 
     async def enter(self) -> None:
-        installation, dead = self.installation, Host("dead")
+        installation = self.installation
+        dead = Host("dead")
         berlin = installation.sites.berlin
         await installation.must(berlin, f"host add {dead.iqn} --volume db --no-chap --near berlin")
         outcome = await dead.reserve(berlin, installation.db.lun)
@@ -453,7 +459,8 @@ class Joining(State):
     is_db_paired_at_first = False
 
     async def enter(self) -> None:
-        installation, berlin = self.installation, self.installation.sites.berlin
+        installation = self.installation
+        berlin = self.installation.sites.berlin
         line = f"volume add db {VOLUME_BYTES} {installation.kind.options} --group other"
         self._pairing = asyncio.create_task(installation.cli(berlin, line))
         installation.cleanup.callback(self._pairing.cancel)
@@ -497,7 +504,8 @@ class WithVault(State):
 
     async def _start_transfer(self) -> asyncio.Task[ProcessResult]:
         """Change half of the volume that has the backup, and let another administrator send it."""
-        installation, volume = self.installation, self.installation.points[0].volume
+        installation = self.installation
+        volume = self.installation.points[0].volume
         await installation.must_write(volume, range(REGIONS // 2))
         task = asyncio.create_task(installation.cli(installation.sites.berlin, f"backup run {volume.name}"))
         installation.cleanup.callback(task.cancel)

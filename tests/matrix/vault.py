@@ -17,7 +17,8 @@ from tests.support.backups import RARELY
 
 async def start_vault(installation: Installation, volume: Volume) -> None:
     """Start oslo, give it a recovery point of ``volume``, and then change that volume."""
-    oslo, link = installation.oslo, installation.vault_link
+    oslo = installation.oslo
+    link = installation.vault_link
     link.target = VaultToken.decode(oslo.init_vault("400s")).address
     await link.listen()
     installation.cleanup.push_async_callback(link.close)
@@ -82,9 +83,11 @@ async def check_copy(installation: Installation, site: ManagedSite, name: str) -
     if not (row := await installation.find_volume(site, name)):
         installation.check(not (site.state / f"{name}.img").exists(), Property.ENDS, f"{name}.img has no volume")
         return
-    host, lun = installation.new_host, row["lun"]
+    host = installation.new_host
+    lun = row["lun"]
     await installation.must(site, f"host add {host.iqn} --volume {name} --no-chap")
-    path, labels = await host.find_path(site, lun), await host.read(site, lun)
+    path = await host.find_path(site, lun)
+    labels = await host.read(site, lun)
     problem = "it cannot be read" if labels is None else installation.points[0].contents.describe_difference(labels)
     installation.check(not problem, Property.TRUTHFUL, f"{name} is restored, but {problem}")
     installation.check(path and path.wwid != installation.db.wwid, Property.NO_LOSS, f"{name} has the WWID of db")

@@ -16,7 +16,9 @@ from tests.model_check.scope import SCOPES
 from tests.model_check.search import Limits, Outcome, Violation
 from tests.model_check.workers import WorkerDied, run_search, search_all
 
-_FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
+_FAILED = 1
+_USAGE = 2
+_INTERRUPTED = 130
 _MUTANT_SECONDS = 300.0
 
 

@@ -201,7 +201,8 @@ class ActiveActiveArray(ArrayMachine):
 
     def hear(self, frame: Frame) -> None:
         """Receive a heartbeat."""
-        self.is_usable_by_peer, self.heartbeats.last_received = bool(frame.flags), frame.epoch
+        self.is_usable_by_peer = bool(frame.flags)
+        self.heartbeats.last_received = frame.epoch
         self.heartbeats.on_ack(frame.offset_bytes)
 
     def clock(self) -> None:
@@ -248,7 +249,8 @@ class ActiveActiveArray(ArrayMachine):
 
     def witness_answers(self, name: GuardedResult | None) -> None:
         """Complete the pending :meth:`ask` with a reply, or with None for a timeout."""
-        asked, self.asked = self.asked, None
+        asked = self.asked
+        self.asked = None
         assert asked is not None
         if not asked.done():
             asked.set_result(name)

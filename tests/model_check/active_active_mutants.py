@@ -249,7 +249,8 @@ def _confirmed_in_another_epoch() -> Patches:
 
 
 def _s_vol_is_armed_first() -> Patches:
-    honest_epoch, honest_save = pair_request.next_epoch, Replica.save_copy_done
+    honest_epoch = pair_request.next_epoch
+    honest_save = Replica.save_copy_done
 
     def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
         value = honest_epoch(record, request, **others)

@@ -90,7 +90,8 @@ class ActiveActiveWorld(World):
 
     def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
         hosts = (*(host for host in self.scope.hosts if self.scope.sites[host] == site), OPERATOR)
-        scope, budget = self.scope, self.scope.budget
+        scope = self.scope
+        budget = self.scope.budget
         kind = Kind(
             bool(budget.reserves),
             cached=bool(budget.darks),
@@ -291,7 +292,8 @@ class ActiveActiveWorld(World):
         return state._replace(beyond=state.beyond._replace(**changes))
 
     def _requests(self, state: State, site: int, request: Request | None) -> State:
-        mine, other = request, state.beyond.requests[1 - site]
+        mine = request
+        other = state.beyond.requests[1 - site]
         return self._beyond(state, requests=(other, mine) if site else (mine, other))
 
     def _forget(self, state: State) -> State:
@@ -371,7 +373,8 @@ class ActiveActiveWorld(World):
 
     def _reserved(self, state: State, number: int, status: int) -> State:
         """Check the result of a RESERVE. The hosts use no shim, because it would only pass the result through."""
-        ownership, is_good = state.beyond.ownership, status == ScsiStatus.GOOD
+        ownership = state.beyond.ownership
+        is_good = status == ScsiStatus.GOOD
         if is_good and (rivals := ownership.rivals(number)):
             raise InvariantViolated(f"S5: host {number + 1} got GOOD while host {min(rivals) + 1} owns the volume")
         state = self._beyond(state, ownership=ownership.on_answered(number, is_good=is_good))
@@ -421,7 +424,8 @@ class ActiveActiveWorld(World):
             serial, guard, expected = output.data.decode().split("\0")
             request = Request(output.what, serial, guard, expected)
             return self._requests(state, SERIALS.index(request.serial), request)
-        host, status = state.hosts[output.to], output.data[1]
+        host = state.hosts[output.to]
+        status = output.data[1]
         if output.what == "RESERVE":
             return self._reserved(state, output.to, status)
         if output.what == "LUN RESET":

@@ -245,7 +245,8 @@ class _Member:
         self.replica = self.control.replica
         # To keep the state space small, the model has no unit attentions from the pair, and no grace period. It
         # replicates mode pages and resets only for active/active pairs.
-        self.replica.hooks, self.replica.peer.grace_seconds = ReplicaHooks(), 0.0
+        self.replica.hooks = ReplicaHooks()
+        self.replica.peer.grace_seconds = 0.0
         if not identity.is_active_active:
             vars(self.control.lu_sync).update(on_connected=_do_nothing, replicate=_await_nothing)
         if not array.has_challenges:
@@ -308,7 +309,8 @@ class ArrayMachine:
         finally:
             asyncio.events._set_running_loop(None)
         first = self.members[PAIRS[0]]
-        self.replica, self.unit = first.replica, first.unit
+        self.replica = first.replica
+        self.unit = first.unit
         owner = image.record.committed.owner
         self._hosts = {host: nexus_of(host, site) for host in hosts}
         for host, nexus in self._hosts.items():
@@ -404,7 +406,8 @@ class ArrayMachine:
         self.loop.turn(turns)
         for member in self.members.values():
             member.unit.tasks.all()  # listing tasks splits up batched writes, so always do it at this point
-        outputs, self.outputs = self.outputs, []
+        outputs = self.outputs
+        self.outputs = []
         return tuple(outputs)
 
     def rest(self) -> None:
@@ -425,7 +428,8 @@ class ArrayMachine:
         """Persist the rollback before the handshake, as ``Peer`` does."""
         for member in self.members.values():
             await member.replica.save_rolled_back((serial,))
-        self.noticed, self.handshake = True, None
+        self.noticed = True
+        self.handshake = None
         self._meet()
 
     def _meet(self) -> None:
@@ -554,7 +558,8 @@ class ArrayMachine:
             self.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.NO_SUCH_PAIR))
             return
         try:
-            epoch, content = frame.epoch, member.volume.content
+            epoch = frame.epoch
+            content = member.volume.content
             await member.control.receive(frame)
             if frame.type is FrameType.WRITE and member.volume.content != content:
                 assert epoch == member.replica.record.committed.epoch, "I5: a write from an old epoch was applied"
@@ -636,7 +641,8 @@ class ArrayMachine:
 
     def view(self) -> View:
         replica = self.replica
-        image, volume = self.image(with_pending=False), self.members[PAIRS[0]].volume
+        image = self.image(with_pending=False)
+        volume = self.members[PAIRS[0]].volume
         idle = not self.loop.tasks and not self.loop.ready
         sessions = self.unit.tasks.all()
         valid = not replica.record.is_owner_in_doubt
@@ -686,7 +692,8 @@ def _awaken(future: "Future[None]") -> None:
 
 
 def _unit_state(unit: LogicalUnit) -> Any:
-    commands, attentions = _tasks_of(unit.tasks), _attentions_of(unit.unit_attentions)
+    commands = _tasks_of(unit.tasks)
+    attentions = _attentions_of(unit.unit_attentions)
     return unit.reservation.holder, unit.aptpl.lock, commands, attentions, unit.range_lock
 
 

@@ -72,7 +72,8 @@ class LinkEnd:
 
     def fail(self) -> None:
         self.is_up = False
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         self._asked.clear()
         for on_reply in waiting.values():
             self._loop.call_soon(on_reply, LinkDown("the link is down"))
@@ -132,7 +133,9 @@ class NumberVolume:
         self._kept = self.disk
 
     def clear_lost_writes(self) -> bool:
-        had_lost_writes, self.has_lost_writes, self._rewritten = self.has_lost_writes, False, False
+        had_lost_writes = self.has_lost_writes
+        self.has_lost_writes = False
+        self._rewritten = False
         return had_lost_writes
 
     def _put(self, content: int) -> None:
@@ -160,7 +163,10 @@ class NumberVolume:
 
     async def flush(self) -> None:
         if self._kept not in (None, self.content):
-            self.disk, self._kept, self.has_lost_writes, self._rewritten = self._kept, None, True, False
+            self.disk = self._kept
+            self._kept = None
+            self.has_lost_writes = True
+            self._rewritten = False
         if self.has_lost_writes and not self._rewritten:
             raise MediumFailure("the disk has not kept what was written")
         self.clear_lost_writes()

@@ -123,7 +123,8 @@ class Fingerprint:
         if known:
             self._parts.append(known)
             return
-        first, objects = len(self._parts), len(self._kept)
+        first = len(self._parts)
+        objects = len(self._kept)
         self._parts.append(type(thing).__name__)
         self._attributes(thing)
         described = self._parts[first:]
@@ -233,7 +234,8 @@ class Fingerprint:
             for part in gc.get_referents(thing):  # built-in awaitables: traverse the awaited object
                 if not isinstance(part, type):
                     self._walk(part)
-        parts, walk = self._parts, self._walk
+        parts = self._parts
+        walk = self._walk
         for attribute, value in found:
             if attribute not in neutral:
                 parts.append(attribute)

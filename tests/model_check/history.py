@@ -7,8 +7,11 @@ and, for each unfinished command, whether it has taken effect and with which res
 from collections.abc import Iterable
 from typing import NamedTuple
 
-READ, WRITE, COMPARE = "READ", "WRITE", "COMPARE AND WRITE"
-GOOD, MISCOMPARE = 1, 0
+READ = "READ"
+WRITE = "WRITE"
+COMPARE = "COMPARE AND WRITE"
+GOOD = 1
+MISCOMPARE = 0
 
 
 class Operation(NamedTuple):

@@ -70,7 +70,8 @@ class HostMachine:
         self.asked: dict[int, tuple[Future[ScsiOutcome], float, str]] = {}
         self.held: dict[int, bool] = {}
         """RESERVEs in arbitration by ITT; the value is True while the host is waiting for the response."""
-        self._host, self._site = host, site
+        self._host = host
+        self._site = site
         self._connection = SimpleNamespace(
             relay=SimpleNamespace(target_name=_TARGET, is_reserve_pending=lambda itt: self.held[itt]),
             on_decision=self._decided,
@@ -92,7 +93,8 @@ class HostMachine:
         finally:
             asyncio.events._set_running_loop(None)
         self.loop.run_until_quiet()
-        outputs, self.outputs = self.outputs, []
+        outputs = self.outputs
+        self.outputs = []
         return tuple(outputs)
 
     # ----------------------------------------------------------------------------------------------------------- inputs
@@ -127,7 +129,8 @@ class HostMachine:
 
     def lost(self) -> None:
         """Fail all pending commands because the session to the array was lost."""
-        asked, self.asked = self.asked, {}
+        asked = self.asked
+        self.asked = {}
         for future, _, _ in asked.values():
             if not future.done():
                 future.set_exception(SessionLost("the connection was lost"))

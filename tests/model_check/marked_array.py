@@ -45,7 +45,8 @@ class MarkedArray(ActiveActiveArray):
 
     def look(self, *marks: tuple[str, str]) -> None:
         """Poll the witness, which holds the generations ``marks``, and advance this array's own generation."""
-        self.found, self.looks = dict(marks), False
+        self.found = dict(marks)
+        self.looks = False
         self.looking = self._spawn(self._look())
 
     async def _look(self) -> None:

@@ -40,7 +40,9 @@ from tests.model_check.scope import SCOPES
 _TAKEOVERS, _RACE, _CUT, _CRASH, _RELEASE, _SWAP, _TIMEOUT, _FORGOTTEN, _AGAIN, _WRITES = (
     SCOPES[name] for name in "takeovers race cut failure-crash release swap timeout forgotten again one-write".split()
 )
-_OPEN_S_VOL, _BOTH_BY_FORCE, _NEW_LOGIN = SCOPES["open-s-vol"], SCOPES["both-by-force"], SCOPES["new-login"]
+_OPEN_S_VOL = SCOPES["open-s-vol"]
+_BOTH_BY_FORCE = SCOPES["both-by-force"]
+_NEW_LOGIN = SCOPES["new-login"]
 _GROUP = SCOPES["group-crash"]
 
 

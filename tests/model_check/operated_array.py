@@ -105,7 +105,8 @@ class OperatedArray(ActiveActiveArray):
         try:
             self.check_save()
         except MediumFailure as error:
-            (_, future), self.pending_save = self.pending_save, None
+            _, future = self.pending_save
+            self.pending_save = None
             future.set_exception(error)
         else:
             super().saved()
@@ -150,7 +151,8 @@ class OperatedArray(ActiveActiveArray):
         return *super().roots(), self.fencing, self.stopping
 
     def view(self) -> View:
-        view, replicas = super().view(), [member.replica for member in self.members.values()]
+        view = super().view()
+        replicas = [member.replica for member in self.members.values()]
         assert view.active_active is not None
         active_active = view.active_active._replace(
             wwids=tuple(replica.wwid for replica in replicas),

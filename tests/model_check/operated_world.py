@@ -53,7 +53,8 @@ class OperatedWorld(ActiveActiveWorld):
             if view.image.saves_fail and view.pending_save is None and lasting == LastingFaults():
                 yield ("repair", site)
             # No event of the handshake starts the resync after a handover that was in doubt.
-            epoch, is_quiet = view.records[0].committed, not (any(state.frames) or view.pending_save or view.waiting)
+            epoch = view.records[0].committed
+            is_quiet = not (any(state.frames) or view.pending_save or view.waiting)
             is_handed_over = epoch.state is PairState.PSUE and epoch.p_serial == SERIALS[site] and not epoch.superseded
             if is_handed_over and view.link_up and is_quiet:
                 yield ("retry_resync", site)
@@ -117,7 +118,8 @@ class _OperatedLiveness(LivenessChecker):
             return False
         if state.beyond.is_warned and any(record.committed.superseded for record in (*a.records, *b.records)):
             return True  # both replicas may have been written, so an operator must choose the resync source
-        one, other = a.records[0].committed, b.records[0].committed
+        one = a.records[0].committed
+        other = b.records[0].committed
         if state.beyond.is_forced and one.epoch == other.epoch and one.state is not other.state:
             return True  # a forced delete has crossed a takeover, so an operator must delete the other replica too
         agree = not any(record.prepared for record in a.records) and all(

@@ -309,7 +309,8 @@ _GROUPS = (
 def _active_active(name: str, about: str, budget: Budget, depth: int = 0, **fields: Any) -> Scope:
     """Create a scope for an active/active pair. ``commands`` has one entry per host, such as "write at A"."""
     commands = [each.split(" at ") for each in fields.pop("commands", ())]
-    sites, only = tuple("AB".index(site) for _, site in commands), tuple(command for command, _ in commands)
+    sites = tuple("AB".index(site) for _, site in commands)
+    only = tuple(command for command, _ in commands)
     common: dict[str, Any] = {"state": PairState.PAIR, "active_active": True, "in_turn": True, "only": only}
     return Scope(name, about, sites, budget, depth, **(common | fields))
 

@@ -210,6 +210,7 @@ def test_loop_that_never_becomes_idle_raises() -> None:
 
 def test_fingerprint_does_not_change_a_partial() -> None:
     """Otherwise a replay, which takes no fingerprints on its way, ends in another state than the search did."""
-    observed, unobserved = partial(max, 1), partial(max, 1)
+    observed = partial(max, 1)
+    unobserved = partial(max, 1)
     Fingerprint().digest([observed])
     assert Fingerprint().digest([partial(observed, 2)]) == Fingerprint().digest([partial(unobserved, 2)])

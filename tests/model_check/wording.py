@@ -71,7 +71,8 @@ def describe_frame(data: bytes) -> str:
 
 
 def describe_outcome(data: bytes) -> str:
-    status, sense_length = data[1], data[2]
+    status = data[1]
+    sense_length = data[2]
     rest = data[3:]
     if status == ScsiStatus.GOOD and len(rest) > 40:
         pair = PairStatus.decode(rest)

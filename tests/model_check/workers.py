@@ -71,7 +71,8 @@ def search_all(
     spawning = multiprocessing.get_context("spawn")
     results: multiprocessing.Queue[Line | Outcome] = spawning.Queue()
     deadline = time.monotonic() + limits.seconds if limits.seconds else math.inf
-    waiting, running = list(scopes), dict[str, SpawnProcess]()
+    waiting = list(scopes)
+    running: dict[str, SpawnProcess] = {}
     try:
         while waiting or running:
             while waiting and len(running) < processes:

@@ -28,7 +28,8 @@ from tests.model_check.host_machine import Dropped, HostMachine, HostOutput, Hos
 from tests.model_check.scope import BUDGET_INDEX, Scope
 from tests.model_check.state import Host, State
 
-HELLO, FIN = b"HELLO", b"FIN"
+HELLO = b"HELLO"
+FIN = b"FIN"
 OPERATOR = 99
 """The host number of the operator's pairvol session, at either array."""
 
@@ -73,7 +74,9 @@ class World:
 
     def _array(self, site: int) -> "Automaton[DiskImage, Output, View]":
         hosts = (*(host for host in self.scope.hosts if self.scope.sites[host] == site), OPERATOR)
-        fence, grouped, recovers = self.scope.fence, self.scope.grouped, self.scope.recovers
+        fence = self.scope.fence
+        grouped = self.scope.grouped
+        recovers = self.scope.recovers
         return Automaton(lambda image: ArrayMachine(site, image, hosts, fence, grouped, recovers=recovers))
 
     def _shim(self, host: int) -> "Automaton[int, HostOutput, HostView]":
@@ -155,7 +158,9 @@ class World:
         return range(len(state.frames[1 - site]) + 1) if all(state.ends) else range(1)
 
     def _of_host(self, state: State, number: int) -> Iterator[Event]:
-        host, view, left = state.hosts[number], self.shim_view(state, number), state.budget
+        host = state.hosts[number]
+        view = self.shim_view(state, number)
+        left = state.budget
         site = self.scope.sites[number]
         array = self.view(state, site)
         starting = array.starting
@@ -383,7 +388,8 @@ class World:
         return state
 
     def _heard(self, state: State, output: Output) -> State:
-        number, status = output.to, output.data[1]
+        number = output.to
+        status = output.data[1]
         host = state.hosts[number]
         if "gone" in host.commands:
             return state

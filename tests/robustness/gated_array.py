@@ -27,7 +27,8 @@ from tests.support.raw_initiator import RawInitiator
 IQN = "iqn.2026-11.org.pairvol:gated"
 BLOCK = 512
 VOLUME_BYTES = 64 << 20
-LUN_0, LUN_1 = lun_to_bytes(0), lun_to_bytes(1)
+LUN_0 = lun_to_bytes(0)
+LUN_1 = lun_to_bytes(1)
 GATE_SECONDS = 20.0
 
 
@@ -179,7 +180,8 @@ class GatedArray:
                 await initiator.close()
         await wait_until(lambda: not self.holds(), what="nothing held", within=5)
         # No gc.collect(): a closed connection must be freed by reference counting alone.
-        left, sockets = live_objects(), sockets_open()
+        left = live_objects()
+        sockets = sockets_open()
         assert not left, left
         assert sockets <= self.sockets_at_start, sockets
 

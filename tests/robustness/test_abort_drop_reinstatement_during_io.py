@@ -179,7 +179,8 @@ async def window(initiator: RawInitiator) -> int:
 async def test_clear_task_set_gives_the_other_nexus_a_unit_attention() -> None:
     """SAM-5 5.6: with TAS=0 the write gets no status, only COMMANDS CLEARED BY ANOTHER INITIATOR (6/2F/00)."""
     async with gated_array() as array:
-        initiator, other = await array.session(1), await array.session(2)
+        initiator = await array.session(1)
+        other = await array.session(2)
         await write_in_a_thread(array, initiator)
         manage(other, TaskFunction.CLEAR_TASK_SET)
         await responses_so_far(other)
@@ -238,7 +239,8 @@ async def test_logout_completes_after_the_last_write() -> None:
 async def test_reservation_is_held_until_the_lost_holders_writes_end() -> None:
     """Until then another host gets RESERVATION CONFLICT, and another session of the same host gets BUSY."""
     async with gated_array() as array:
-        initiator, same_host = await array.session(1), await array.session(2)
+        initiator = await array.session(1)
+        same_host = await array.session(2)
         other = await array.session(3, InitiatorName="iqn.2026-11.org.example:other")
         initiator.command(RESERVE_6)
         assert (await initiator.expect(ScsiResponsePdu)).status == ScsiStatus.GOOD
@@ -293,7 +295,8 @@ async def test_waiting_login_does_not_end_the_session_of_a_later_login(monkeypat
 
 async def test_others_are_served_while_a_session_ends_slowly() -> None:
     async with gated_array() as array:
-        initiator, other = await array.session(1), await array.session(2)
+        initiator = await array.session(1)
+        other = await array.session(2)
         await large_write_in_a_thread(array, initiator)
         reset(initiator)
         await wait_until(lambda: array.has_dropped(initiator))
@@ -311,14 +314,16 @@ async def test_no_acknowledged_write_is_lost(seed: int) -> None:
     Each block holds a version number, which may exceed the acknowledged one by the writes that were in flight.
     """
     rng = random.Random(seed)
-    acknowledged, sent = [0] * 8, [0] * 8
+    acknowledged = [0] * 8
+    sent = [0] * 8
     async with gated_array() as array:
         initiator = await array.session()
         for _ in range(20):
             found = [(await array.read_block(lba))[0] for lba in range(8)]
             for lba, version in enumerate(found):
                 assert acknowledged[lba] <= version <= sent[lba]
-            acknowledged, sent = list(found), list(found)
+            acknowledged = list(found)
+            sent = list(found)
             await _write_for_a_while(array, initiator, rng, acknowledged, sent)
             await ENDINGS[rng.choice(["FIN", "RST", "half-close", "garbage", "logout", "reinstatement"])](
                 array, initiator

@@ -56,7 +56,8 @@ def _directory(state: Path) -> None:
 def test_error_names_the_damaged_file_and_the_fix(
     tmp_path: Path, damage: Callable[[Path], None], file: str, fix: str
 ) -> None:
-    config, state = tmp_path / "site.toml", tmp_path / "state"
+    config = tmp_path / "site.toml"
+    state = tmp_path / "state"
     config.write_text(CONFIG)
     state.mkdir(mode=0o700)
     damage(state)

@@ -43,7 +43,8 @@ from tests.support.raw_initiator import RUDE, RawInitiator
 CAP = 4
 LIMITS = Limits(login_connections=6, login_connections_per_address=CAP, login_timeout=30)
 GUEST_RULE = AccessRule("iqn.2026-11.org.example:guest*", chap=ChapAccount("guest", Secret(b"a guest has its own")))
-GUEST, HOST = ChapCredentials("guest", Secret(b"a guest has its own")), ChapCredentials(USER, Secret(SECRET))
+GUEST = ChapCredentials("guest", Secret(b"a guest has its own"))
+HOST = ChapCredentials(USER, Secret(SECRET))
 NAMES = {"InitiatorName": RUDE, "TargetName": IQN, "SessionType": "Normal"}
 
 
@@ -204,7 +205,8 @@ async def test_a_guest_does_not_take_all_sessions(names: str, caplog: pytest.Log
 
 
 async def log_in(portal: IscsiPortal, chap: ChapCredentials, name: str = "host", number: int = 0) -> IscsiSession:
-    name, isid = f"iqn.2026-11.org.example:{name}", b"\x80" + number.to_bytes(5)
+    name = f"iqn.2026-11.org.example:{name}"
+    isid = b"\x80" + number.to_bytes(5)
     return await IscsiSession.connect(*address(portal), IQN, name, isid, chap=chap)
 
 
@@ -216,7 +218,8 @@ async def test_silent_and_slow_connections_end_with_the_login_timeout() -> None:
     portal = portal_with(Limits(login_timeout=0.5))
     await portal.start("127.0.0.1:0")
     async with ConnectionSet(portal) as clients:
-        silent, slow = await clients.join(), await clients.join()
+        silent = await clients.join()
+        slow = await clients.join()
         request = iter(slow.login_request(NAMES).encode_bhs() + bytes(1 << 16))
 
         def over_after_another_byte() -> bool:

@@ -19,7 +19,8 @@ from tests.support.chap_login import SECURITY, ChapLogin, control
 from tests.support.iscsi_driver import IQN, NAMES, Driver
 
 LIMITS = Limits()
-ERROR, OK = LoginStatus.INITIATOR_ERROR, LoginStatus.SUCCESS
+ERROR = LoginStatus.INITIATOR_ERROR
+OK = LoginStatus.SUCCESS
 
 
 def send_text(text: bytes, names: bytes = format_text(NAMES)) -> ChapLogin:

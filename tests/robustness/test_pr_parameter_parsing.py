@@ -24,8 +24,11 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench, make_bench
 from tests.support.campaigns import examples
 
-REGISTER, RESERVE, REGISTER_AND_MOVE = 0, 1, 7
-OWN_KEY, NEW_KEY = 0xA, 0x99
+REGISTER = 0
+RESERVE = 1
+REGISTER_AND_MOVE = 7
+OWN_KEY = 0xA
+NEW_KEY = 0x99
 NAME = "iqn.2026-11.org.example:host"
 PORT = TransportId(NAME, b"\x80\0\0\0\0\x07").encode()
 DEVICE = TransportId(NEXUS_B.initiator_name, None).encode()

@@ -87,7 +87,8 @@ def test_missing_secret_file_or_variable_is_rejected(command: Sequence[str], tmp
 
 @COMMANDS
 def test_one_secret_for_both_directions_is_refused(command: Sequence[str], tmp_path: Path) -> None:
-    own, other = secret_file(tmp_path / "own", SECRET), secret_file(tmp_path / "other", SECRET)
+    own = secret_file(tmp_path / "own", SECRET)
+    other = secret_file(tmp_path / "other", SECRET)
     arguments = with_chap(command, f"secret-file={own}")
     if command is ARRAY:
         arguments[-1] += f",mutual-user={TARGET_USER},mutual-secret-file={other}"

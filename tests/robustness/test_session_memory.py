@@ -43,7 +43,8 @@ def watching_memory(collect: bool = True) -> Iterator[Watch]:
         if collect:
             gc.collect()
         kept, peak = tracemalloc.get_traced_memory()
-        watch.kept, watch.peak = kept - before, peak - before
+        watch.kept = kept - before
+        watch.peak = peak - before
     finally:
         tracemalloc.stop()
 
@@ -74,7 +75,8 @@ def test_unsolicited_burst_continued_by_r2t_is_reassembled() -> None:
     while answers:
         (r2t,) = answers
         assert isinstance(r2t, R2TPdu)
-        start, length = r2t.buffer_offset, r2t.desired_data_transfer_length
+        start = r2t.buffer_offset
+        length = r2t.desired_data_transfer_length
         answers = driver.send(DataOutPdu(itt=1, ttt=r2t.ttt, buffer_offset=start, data=content[start : start + length]))
     (task,) = driver.tasks
     assert bytes(task.data_out) == content
@@ -115,7 +117,8 @@ def test_commands_queued_behind_a_cmd_sn_gap_are_bounded() -> None:
 def test_endlessly_continued_text_is_rejected_and_freed(data: bytes) -> None:
     """RFC 7143 §6.2 (C bit). The next text request must still get a response."""
     driver = logged_in()
-    ttt, rejects = RESERVED_TAG, 0
+    ttt = RESERVED_TAG
+    rejects = 0
     with watching_memory() as watch:
         for _ in range(300):
             (answer,) = driver.send(

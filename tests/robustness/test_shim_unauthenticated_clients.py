@@ -69,13 +69,16 @@ class Guest:
     """A client that opens as many sessions as it can. ``{}`` in ``names`` is replaced by the session number."""
 
     def __init__(self, running: ShimUnderTest, names: str, chap: ChapCredentials | None = None) -> None:
-        self._running, self._names, self._chap = running, names, chap
+        self._running = running
+        self._names = names
+        self._chap = chap
         self.sessions = 0
 
     async def take_all(self, stack: AsyncExitStack) -> None:
         where = "127.0.0.1", self._running.port, self._running.iqn
         while self.sessions < SESSIONS_MAX:
-            name, isid = self._names.format(self.sessions), b"\x80" + self.sessions.to_bytes(5)
+            name = self._names.format(self.sessions)
+            isid = b"\x80" + self.sessions.to_bytes(5)
             stack.callback((await IscsiSession.connect(*where, name, isid, chap=self._chap)).close)
             self.sessions += 1
 

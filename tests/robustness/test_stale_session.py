@@ -6,7 +6,8 @@ from target.iscsi.events import Limits
 from tests.robustness.gated_array import GatedArray, gated_array
 from tests.support.raw_initiator import RawInitiator
 
-RESERVE, RESERVATION_CONFLICT = ScsiCommandPdu(cdb=b"\x16" + bytes(15)), 0x18
+RESERVE = ScsiCommandPdu(cdb=b"\x16" + bytes(15))
+RESERVATION_CONFLICT = 0x18
 
 
 async def reserve(initiator: RawInitiator) -> int:

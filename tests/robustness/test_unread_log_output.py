@@ -34,7 +34,8 @@ class Unread:
             preexec_fn=die_with_parent,
         )
         assert self.process.stdout is not None and self.process.stderr is not None
-        self.output, self.errors = self.process.stdout, self.process.stderr
+        self.output = self.process.stdout
+        self.errors = self.process.stderr
         fcntl.fcntl(self.errors.fileno(), fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     async def port(self) -> int:
@@ -112,7 +113,8 @@ async def test_closed_log_pipe_affects_neither_io_nor_shutdown(side: str, tmp_pa
 
 async def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> None:
     """After ``2>&-``, a volume file could otherwise get descriptor 2 and receive the log."""
-    port, file = free_port(), tmp_path / "disk.img"
+    port = free_port()
+    file = tmp_path / "disk.img"
 
     def close_streams() -> None:
         die_with_parent()

@@ -20,7 +20,9 @@ from tests.simulation.vault.mutants import BACKUP_MUTANTS
 from tests.simulation.vault.world import run_backup_seed
 from tests.simulation.world import run_seed
 
-_FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
+_FAILED = 1
+_USAGE = 2
+_INTERRUPTED = 130
 _TAIL_LINES = 80
 _PROGRESS_SECONDS = 15.0
 _JOBS_MAX = 64

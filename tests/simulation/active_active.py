@@ -41,7 +41,9 @@ class ActiveActiveCluster:
 
     def __init__(self, sites: Sites) -> None:
         self.sites = sites
-        self._random, self._journal, self._features = sites.random, sites.journal, sites.features
+        self._random = sites.random
+        self._journal = sites.journal
+        self._features = sites.features
         self.oracle = oracle = Oracle(sites.journal)
         names = tuple(array.name for array in sites.arrays)
         self._nodes = {name: MultipathHost(f"node-{name[-1]}", name, (name,), sites, oracle) for name in names}
@@ -161,7 +163,8 @@ class ActiveActiveCluster:
 
     async def _inject_transient_faults(self) -> None:
         """Inject overlapping faults while hosts write quickly, nodes fence each other, and the operator interferes."""
-        random, faults = self._random, Faults(self.sites, self.hosts)
+        random = self._random
+        faults = Faults(self.sites, self.hosts)
         self.sites.etcd.late_rate = 0.02
         self.set_think_time(random.choice((0.03, 0.06, 0.2)))
         storm = asyncio.create_task(faults.run(random.choice((3.0, 8.0)), random.choice((0.3, 1.0, 3.0))))
@@ -177,10 +180,12 @@ class ActiveActiveCluster:
 
     async def _change_configuration(self, change: Change) -> None:
         """Make a change during transient faults or one persistent fault. Afterwards, a failover must work."""
-        changes, is_regrouping = Changes(self.sites, self.operator), change in (Change.JOIN_GROUP, Change.LEAVE_GROUP)
+        changes = Changes(self.sites, self.operator)
+        is_regrouping = change in (Change.JOIN_GROUP, Change.LEAVE_GROUP)
         await self._register_nodes()
         if is_regrouping:  # the other pair has only one replica meanwhile
-            self._pairs, self._is_redundant = [DATA], False
+            self._pairs = [DATA]
+            self._is_redundant = False
         changing = asyncio.create_task(changes.make(change))
         if self._features.schedule is Schedule.TRANSIENT:
             await self._inject_transient_faults()
@@ -278,7 +283,8 @@ class ActiveActiveCluster:
 
     async def _next_event(self, suspect: SimulatedArray) -> None:
         """Add or repair a fault, restart an array, or run an operator command, mostly at the site ``suspect``."""
-        random, faults = self._random, self.faults
+        random = self._random
+        faults = self.faults
         array = suspect if random.random() < 0.6 else self.sites.peer_of(suspect)
         chance = random.random()
         if self._features.has_operator and chance < 0.5:
@@ -297,7 +303,8 @@ class ActiveActiveCluster:
 
     async def _change_pairs(self, verb: str, *, insists: bool) -> None:
         """Run an operator command. After a forced takeover at a healthy array, that array must accept writes."""
-        array, name = self._random.choice(self.sites.arrays), self._random.choice(self.operator.names)
+        array = self._random.choice(self.sites.arrays)
+        name = self._random.choice(self.operator.names)
         self._needs_operator = True
         if not insists:
             await self.operator.run(array, f"{verb} {name}")
@@ -325,11 +332,13 @@ class ActiveActiveCluster:
 
     def expect_operator(self) -> None:
         """Let the operator help with the recovery, and excuse the loss of unflushed writes from now on."""
-        self._needs_operator, self._is_redundant = True, False
+        self._needs_operator = True
+        self._is_redundant = False
 
     async def _interrupt_resync(self, target: SimulatedArray) -> None:
         """Lose the source during a resync, which may have restarted or lost its image, and take over at the target."""
-        random, scenario = self._random, InterruptedResync(self, target)
+        random = self._random
+        scenario = InterruptedResync(self, target)
         self.set_think_time(random.choice((0.1, 1.0, 5.0)))
         await scenario.diverge()
         if random.random() < 0.15:
@@ -409,8 +418,10 @@ class ActiveActiveCluster:
 
     async def _check_availability(self, fault: Fault, array: str) -> None:
         """Check that attempts at recovery do not block the surviving array's hosts for most of the time."""
-        loop, seconds = self.sites.loop, 20.0
-        end, blocked = loop.time() + seconds, 0.0
+        loop = self.sites.loop
+        seconds = 20.0
+        end = loop.time() + seconds
+        blocked = 0.0
         self.set_think_time(3.0)
         while (began := loop.time()) < end:
             write = self._nodes[array].complete(Kind.WRITE, DATA, array)

@@ -46,7 +46,10 @@ class ActivePassiveCluster:
 
     def __init__(self, sites: Sites) -> None:
         self._sites = sites
-        self.random, self.journal, self.loop, self.network = sites.random, sites.journal, sites.loop, sites.network
+        self.random = sites.random
+        self.journal = sites.journal
+        self.loop = sites.loop
+        self.network = sites.network
         self.features = features = sites.features
         self.arrays = a, b = sites.arrays
         serials = (a.serial, b.serial)
@@ -110,9 +113,11 @@ class ActivePassiveCluster:
 
     def _workload(self) -> Workload:
         random = self.random
-        think, cluster_think = random.choice((0.01, 0.05, 0.3)), random.choice((0.2, 0.6, 1.5))
+        think = random.choice((0.01, 0.05, 0.3))
+        cluster_think = random.choice((0.2, 0.6, 1.5))
         if self.features.turned_back:  # low load, so that P-VOLs stay put and some regions stay clean
-            think, cluster_think = 2.5, 6.0
+            think = 2.5
+            cluster_think = 6.0
         workload = Workload(
             think=think,
             cluster_think=cluster_think,
@@ -245,11 +250,14 @@ class ActivePassiveCluster:
             tasks.append(self.loop.create_task(self.backups.keep()))
         await asyncio.sleep(random.choice((0.5, 2.0)))
         growing = self.loop.create_task(grow_volumes(self._sites)) if self.features.change else None
-        seconds, pause = random.choice((2.0, 4.0)), random.choice((0.2, 0.5, 1.0))
+        seconds = random.choice((2.0, 4.0))
+        pause = random.choice((0.2, 0.5, 1.0))
         if self.features.turned_back:  # time to take a backup and then diverge from it
-            seconds, pause = 6.0, 0.3
+            seconds = 6.0
+            pause = 0.3
         if self.features.schedule is Schedule.INTERRUPTED_RESYNC:
-            seconds, pause = 4.0, 0.5
+            seconds = 4.0
+            pause = 0.5
         persistent = PersistentFaults(self._sites, self.hosts)
         if self.features.schedule is Schedule.PERSISTENT:
             persistent.inject(persistent.draw((Part.VOLUME, Part.STATE_DIRECTORY, Part.DISK)))

@@ -52,7 +52,8 @@ from tests.simulation.state_directory import SimulatedBitmapFile, SimulatedState
 from tests.simulation.witness import SimulatedEtcd, SimulatedStore
 
 IQN = "iqn.2026-11.org.pairvol:array"
-PORTAL, LINK = 3260, 3300
+PORTAL = 3260
+LINK = 3300
 SERIALS = {"array-a": "30095", "array-b": "30096"}
 LUNS = {"quorum0": 0, "data0": 1, "log0": 2, "bulk0": 3}
 REGIONS = {"quorum0": 2, "data0": 5, "log0": 3, "bulk0": 64}
@@ -221,7 +222,8 @@ class SimulatedArray:
                 self._network.journal.note(self.name, "cannot start:", error)
                 await asyncio.sleep(_RESTART_SECONDS)
             else:
-                self._is_serving, self._applied = True, None if self._array.volumes.offline.volume_names else config
+                self._applied = None if self._array.volumes.offline.volume_names else config
+                self._is_serving = True
                 return
 
     async def reload(self) -> None:
@@ -236,7 +238,8 @@ class SimulatedArray:
             await asyncio.sleep(_RELOAD_POLL_SECONDS)
 
     async def _reload(self, array: Array) -> None:
-        config, journal = self._config(), self._network.journal
+        config = self._config()
+        journal = self._network.journal
         _NEW_WITNESS.set(self.etcd.seen_by(self.name))
         try:
             await target.array.reload._reload_array(array, config)
@@ -257,7 +260,9 @@ class SimulatedArray:
 
     async def stop(self) -> None:
         """Stop the array as SIGTERM does, and kill it if that takes too long."""
-        array, process, self._is_serving = self._array, self.process, False
+        array = self._array
+        process = self.process
+        self._is_serving = False
         if array is not None and array.portal.groups and process is not None:
             stopping = process.start(array.stop(gracefully=True))
             if (await asyncio.wait([stopping], timeout=_STOP_TIMEOUT_SECONDS))[0]:

@@ -22,7 +22,8 @@ def results(
     seeds: Sequence[int], name: str | None, jobs: int, simulate: Callable[[int], Result] = run_seed
 ) -> Iterator[Result]:
     """Yield the results of ``seeds`` in order. No worker outlives the iteration."""
-    wanted, count = [(simulate, seed % SEEDS, name) for seed in seeds], len(seeds)
+    wanted = [(simulate, seed % SEEDS, name) for seed in seeds]
+    count = len(seeds)
     if jobs == 1 or count == 1:
         yield from map(run, wanted)
         return

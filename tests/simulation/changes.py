@@ -99,7 +99,8 @@ class Changes:
 
     async def wait_for_step(self) -> None:
         """Return at a random moment of the change, usually just after an array has saved a new or prepared epoch."""
-        steps, epochs = asyncio.Semaphore(0), set[object]()
+        steps = asyncio.Semaphore(0)
+        epochs: set[object] = set()
 
         def watch(array: SimulatedArray) -> None:
             def on_saved(_: object) -> None:

@@ -19,7 +19,10 @@ from tests.simulation.arrays import IQN, PORTAL, SimulatedArray
 from tests.simulation.oracle import Oracle
 from tests.simulation.sites import Sites
 
-CREATE, SPLIT, RESYNC, TAKEOVER = "cci paircreate", "cci pairsplit", "cci pairresync", "cci horctakeover"
+CREATE = "cci paircreate"
+SPLIT = "cci pairsplit"
+RESYNC = "cci pairresync"
+TAKEOVER = "cci horctakeover"
 DELETE = "cci pairsplit -S"
 
 load_commands("cci", "pair", "status")  # an import within a run would escape the patches of ``print``

@@ -54,7 +54,8 @@ class Copies:
         """Return the regions that differ within the pair's size. Either volume may be larger."""
         if one == other:
             return []
-        one, other = one[:size_bytes], other[:size_bytes]
+        one = one[:size_bytes]
+        other = other[:size_bytes]
         regions = range(-(-len(one) // REGION_BYTES))
         at = [slice(region * REGION_BYTES, (region + 1) * REGION_BYTES) for region in regions]
         return [region for region in regions if one[at[region]] != other[at[region]]]

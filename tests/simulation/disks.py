@@ -321,7 +321,8 @@ class SimulatedVolume:
         await self._flushes.commit()
 
     async def _flush_disk(self) -> None:
-        last, number = self._count, self.unflushed.begin_flush()
+        last = self._count
+        number = self.unflushed.begin_flush()
         await self._device.wait(0.002, self._device.write_seconds)
         try:
             if self._disk.flush_fails:
@@ -374,7 +375,8 @@ class SimulatedVolume:
         extents = []
         end = offset_bytes + length_bytes
         for region in range(offset_bytes // REGION_BYTES, (end - 1) // REGION_BYTES + 1):
-            start, stop = max(offset_bytes, region * REGION_BYTES), min(end, (region + 1) * REGION_BYTES)
+            start = max(offset_bytes, region * REGION_BYTES)
+            stop = min(end, (region + 1) * REGION_BYTES)
             extents.append(Extent(start, stop - start, self._mapped[region]))
         return extents
 

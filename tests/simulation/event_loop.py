@@ -191,7 +191,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._queue.extend(handles)
 
     def _run_once(self) -> None:
-        queue, timers = self._queue, self._timers
+        queue = self._queue
+        timers = self._timers
         if not queue:
             while timers and timers[0][2].cancelled():
                 heapq.heappop(timers)

@@ -49,9 +49,11 @@ class Faults:
         """The probability of a fault at each write of a resync."""
         if sites.features.schedule is Schedule.INTERRUPTED_RESYNC:  # each suspension leads to a resync
             self._kinds = {"link reset": self._link_reset, "side files fail": self._side_files_fail}
-            self._in_resync, self._at_decisions = 0.5, 0.0
+            self._in_resync = 0.5
+            self._at_decisions = 0.0
         if not sites.features.is_active_active:  # those have a schedule of their own for this
-            sites.images.overwriting, sites.images.restoring = self._on_overwriting, self._on_restoring
+            sites.images.overwriting = self._on_overwriting
+            sites.images.restoring = self._on_restoring
 
     def _all_kinds(self) -> dict[str, Callable[[], None]]:
         features = self._sites.features
@@ -284,7 +286,8 @@ class Faults:
     def _machine_paused(self) -> None:
         """Pause an array like a virtual machine, so that its clock stops too."""
         array = self._random.choice(self._arrays)
-        process, began = array.process, self._loop.now()
+        process = array.process
+        began = self._loop.now()
         if array.name in self._busy or process is None:
             return
 
@@ -337,7 +340,8 @@ class Faults:
     def _side_files_fail(self) -> None:
         """Fill the storage of an array's side files, or make some of its operations fail. The volumes still work."""
         array = self._random.choice(self._arrays)
-        name, storage = array.name + " side files", array.side_files
+        name = array.name + " side files"
+        storage = array.side_files
         if name in self._busy:
             return
         kind, attribute, value = self._random.choice((("full", "is_full", True), ("fail", "error_rate", 0.2)))

@@ -6,7 +6,10 @@ from random import Random
 
 from storage_model.pair.states import FenceLevel
 
-QUORUM, DATA, LOG, BULK = "quorum0", "data0", "log0", "bulk0"
+QUORUM = "quorum0"
+DATA = "data0"
+LOG = "log0"
+BULK = "bulk0"
 
 
 class Schedule(Enum):

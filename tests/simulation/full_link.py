@@ -24,7 +24,8 @@ _MIN_SHARE = 0.1
 
 async def saturate_link(sites: Sites, operator: CliOperator) -> None:
     """Saturate the link from both sites, with a random bandwidth, write size and queue depth. Then split the pair."""
-    random, journal = sites.random, sites.journal
+    random = sites.random
+    journal = sites.journal
     write_bytes = random.choice((1, 2, 4)) * REGION_BYTES
     depth = REGIONS[BULK] * REGION_BYTES // 2 // write_bytes // random.choice((1, 1, 4))
     rate = max(250e3, depth * write_bytes / random.uniform(2.0, 7.0))  # one host's queue takes that many seconds
@@ -50,12 +51,14 @@ async def saturate_link(sites: Sites, operator: CliOperator) -> None:
 
 def _start_host(sites: Sites, array: SimulatedArray, write_bytes: int, depth: int, written: Counter[str]) -> Process:
     """Start a host that keeps ``depth`` writes in flight in its half of the volume, and counts the written bytes."""
-    name, blocks = f"writer-{array.name[-1]}", write_bytes // BLOCK
+    name = f"writer-{array.name[-1]}"
+    blocks = write_bytes // BLOCK
     client = Client(f"iqn.2026-11.org.pairvol:{name}", bytes.fromhex("00023d000001"), array.name, PORTAL)
     first = sites.arrays.index(array) * depth
 
     async def write_forever(slot: int) -> None:
-        cdb, data = write_cdb(slot * blocks, blocks), numbered(slot + 1, blocks)
+        cdb = write_cdb(slot * blocks, blocks)
+        data = numbered(slot + 1, blocks)
         while True:
             try:
                 verdict = judge(await client.execute(LUNS[BULK], cdb, data, 0, HOST_COMMAND_TIMEOUT_SECONDS))

@@ -127,7 +127,8 @@ class Host(HostMachine):
         return units
 
     async def _work(self, worker: int) -> None:
-        random, units = self._random, self._units(self._index * WORKERS + worker)
+        random = self._random
+        units = self._units(self._index * WORKERS + worker)
         everything = [unit for index in range(_WRITERS) for unit in self._units(index)]
         writes = 0.7
         while True:
@@ -179,13 +180,15 @@ class Host(HostMachine):
         """Send a uniquely numbered write and report it to the checkers. Raise ``SessionError``."""
         client = self._port(pair)
         await client.session()
-        value, begin = next(self._numbers), self._journal.clock()
+        value = next(self._numbers)
+        begin = self._journal.clock()
         write = self._registers.begin_write(pair, self.serial, lbas, value)
         nexus = self._tables.nexus(self.serial, client.nexus)
         self._tables.begin_write(value, nexus)
         if self._groups is not None and step is not None:
             self._groups.step(value, step)
-        outcome, mirrored = Outcome.UNKNOWN, self._durability.begin_write(pair, value)
+        outcome = Outcome.UNKNOWN
+        mirrored = self._durability.begin_write(pair, value)
         try:
             cdb = write_cdb(lbas.start, len(lbas), fua=fua)
             result = await client.execute(LUNS[pair], cdb, numbered(value, len(lbas)))
@@ -206,7 +209,8 @@ class Host(HostMachine):
 
     async def _flush(self, pair: str) -> None:
         await self._client.session()
-        begun, covered = self._registers.begin_flush(pair, self.serial), self._durability.begin_flush(pair)
+        begun = self._registers.begin_flush(pair, self.serial)
+        covered = self._durability.begin_flush(pair)
         outcome = await self._client.execute(LUNS[pair], FLUSH)
         if outcome.status == ScsiStatus.GOOD:
             self._durability.check(covered)
@@ -219,7 +223,8 @@ class Host(HostMachine):
         await client.session()
         reads = self._registers.begin_read(pair, self.serial, lbas)
         standing = self._readiness.standing(pair, self.serial)
-        data, begin = None, self._journal.clock()
+        data = None
+        begin = self._journal.clock()
         try:
             result = await client.execute(LUNS[pair], read_cdb(lbas.start, len(lbas)), data_in_length=len(lbas) * BLOCK)
             if result.status == ScsiStatus.GOOD and len(result.data_in) == len(lbas) * BLOCK:
@@ -254,7 +259,8 @@ class Host(HostMachine):
             self._challenged.set()
 
     async def _compete(self) -> None:
-        random, workload = self._random, self._workload
+        random = self._random
+        workload = self._workload
         while True:
             try:
                 async with asyncio.timeout(workload.cluster_think * random.expovariate(1.0) + 0.01):
@@ -275,7 +281,8 @@ class Host(HostMachine):
                 await asyncio.sleep(0.3 * random.random())
 
     async def _one_step(self) -> None:
-        random, workload = self._random, self._workload
+        random = self._random
+        workload = self._workload
         chance = random.random()
         if chance < workload.stray:
             await self.write("quorum0", range(16 + self._index, 17 + self._index))

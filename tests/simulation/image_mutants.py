@@ -20,7 +20,8 @@ class _WithoutFlush:
     """A volume that omits the flush with the given number, counted from 1."""
 
     def __init__(self, volume: Any, number: int) -> None:
-        self._volume, self._remaining = volume, number
+        self._volume = volume
+        self._remaining = number
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._volume, name)

@@ -121,7 +121,8 @@ class Images:
         if not replica.is_exempt:
             self._journal.note(replica.array.name, replica.pair, "needs no image:", reason)
             self._journal.outcomes[f"no image: {reason}"] += 1
-        replica.is_exempt, replica.imaged = True, ()
+        replica.is_exempt = True
+        replica.imaged = ()
         if replica.pair in self._group:
             self._separate_group()
 
@@ -130,7 +131,8 @@ class Images:
 
     def _find_exemption(self, replica: _Replica, before: PairRecord, was_consistent: bool) -> str:
         """Return the reason why the replica needs no image after its record has changed, or ""."""
-        record, serial = replica.record, replica.array.serial
+        record = replica.record
+        serial = replica.array.serial
         if record.state is PairState.SMPL:
             return "pair deleted"
         if serial in record.rolled_back:
@@ -181,7 +183,10 @@ class Images:
 
     def _follow(self, replica: _Replica, record: PairRecord) -> None:
         """Take note of a record that has become durable."""
-        array, now, before, was_consistent = replica.array, self._journal.clock(), replica.record, replica.is_consistent
+        array = replica.array
+        now = self._journal.clock()
+        before = replica.record
+        was_consistent = replica.is_consistent
         replica.record = record
         is_new_epoch = record.committed != before.committed
         if reason := self._find_exemption(replica, before, was_consistent):
@@ -192,9 +197,11 @@ class Images:
             if not array.disk.volumes[replica.pair].has_lost_writes:  # a flush can fail while PAIR is being saved
                 replica.fault_count = array.storage_fault_count
         elif replica.is_exempt and is_new_epoch and record.state is PairState.COPY and replica.is_source:
-            replica.is_exempt, self._since[replica.pair] = False, now
+            replica.is_exempt = False
+            self._since[replica.pair] = now
         if record.image and record.image != before.image and was_consistent:
-            replica.imaged, replica.imaged_at = replica.durable_numbers, now
+            replica.imaged = replica.durable_numbers
+            replica.imaged_at = now
         if record.is_restoring and not before.is_restoring:
             if record.committed.wwid and record.committed.wwid == before.committed.wwid:
                 self._journal.violated(f"I12: {array.name} restores the image of {replica.pair}, but keeps its WWID")
@@ -239,7 +246,9 @@ class Images:
 
     def _recover(self, replica: _Replica, needed: set[int]) -> tuple[int, ...]:
         """Check and return the contents that a takeover would serve, or return () if the replica has become exempt."""
-        array, pair, number = replica.array, replica.pair, replica.record.image
+        array = replica.array
+        pair = replica.pair
+        number = replica.record.image
         self._journal.outcomes["image checked"] += 1
         data = array.disk.volumes[pair].sample(self._random)
         values = _truncate(pair, list_numbers(data))

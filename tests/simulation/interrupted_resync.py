@@ -81,7 +81,8 @@ class InterruptedResync:
         return bool(self._target.state.snapshots)
 
     async def _cut_power_at(self, step: int, has_ended: Callable[[], bool]) -> bool:
-        target, is_cut = self._target, asyncio.Event()
+        target = self._target
+        is_cut = asyncio.Event()
 
         def cut() -> None:
             self._sites.journal.fault("array lost power", target.name)

@@ -121,7 +121,9 @@ class Ledger:
 
     def _force(self, serial: str, pair: str, before: PairRecord, record: PairRecord) -> None:
         """Check and register a forced takeover. It may promote a replica that does not know that it is superseded."""
-        incomplete, value, restores = self._takeovers.pop((pair, serial)), record.committed, record.is_restoring
+        incomplete = self._takeovers.pop((pair, serial))
+        value = record.committed
+        restores = record.is_restoring
         own_side = Side.P_VOL if before.committed.p_serial == serial else Side.S_VOL
         whole = before.was_in_sync or before.committed.source is own_side
         if (before.committed.superseded == serial or not whole) and not (incomplete or restores):

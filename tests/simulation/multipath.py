@@ -98,7 +98,8 @@ class HostPath:
         """Return the session and the pair's WWID, which is read again after each login. Raises SessionError."""
         session = await self.client.session()
         if session is not self._session:
-            self._session, self.wwids = session, {}
+            self._session = session
+            self.wwids = {}
         wwids = self.wwids
         if pair not in wwids:
             for cdb in (INQUIRY, UNIT_SERIAL_NUMBER):
@@ -173,12 +174,14 @@ class MultipathHost(HostMachine):
         return int.from_bytes(outcome.data_in[:4]) + 1 if outcome.status == ScsiStatus.GOOD else 0
 
     async def _work(self) -> None:
-        random, pairs = self._random, self._features.data_pairs
+        random = self._random
+        pairs = self._features.data_pairs
         while True:
             await asyncio.sleep(self.think * random.expovariate(1.0))
             if not self.working:
                 return
-            pair, path = random.choice(pairs), self._choose_path()
+            pair = random.choice(pairs)
+            path = self._choose_path()
             if (chance := random.random()) < 0.03:
                 await self._flush(pair, path)
             elif chance < 0.1:
@@ -209,7 +212,8 @@ class MultipathHost(HostMachine):
 
     async def _write_region(self, pair: str, region: int, path: HostPath) -> bool:
         """Write with FUA outside the contested blocks, so that a resync has several regions to copy in turn."""
-        lba, value = region * REGION_BYTES // BLOCK + BLOCKS, self._oracle.new_value()
+        lba = region * REGION_BYTES // BLOCK + BLOCKS
+        value = self._oracle.new_value()
         write = self._durability.begin_write(pair, value)
         if is_written := await self._succeeds(path, pair, write_cdb(lba, 1, fua=True), numbered(value, 1)):
             self._durability.on_write_acknowledged(write, fua=True)
@@ -271,10 +275,12 @@ class MultipathHost(HostMachine):
         command.wwid = command.wwid or wwid
         if wwid != command.wwid:
             return Verdict.RESCAN
-        value, began = self._oracle.new_value(), self._journal.clock()
+        value = self._oracle.new_value()
+        began = self._journal.clock()
         expected = self._seen.get((wwid, command.lba), EMPTY) if command.kind is Kind.SWAP else EMPTY
         unknown = Operation(f"{self.name} via {path.array}", command.kind, value, expected, began, inf)
-        outcome, mirrored = None, self._durability.begin_write(command.pair, value)
+        outcome = None
+        mirrored = self._durability.begin_write(command.pair, value)
         self.in_flight += 1
         try:
             outcome = await session.execute(*_encode(command, unknown), HOST_COMMAND_TIMEOUT_SECONDS)
@@ -296,10 +302,13 @@ class MultipathHost(HostMachine):
 
     def _record(self, command: _Command, sent: Operation, outcome: ScsiOutcome | None) -> Verdict:
         """Report the result of an attempt to the oracle, and return its verdict."""
-        oracle, now = self._oracle, self._journal.clock()
+        oracle = self._oracle
+        now = self._journal.clock()
         verdict = Verdict.PATH_FAILED if outcome is None else judge(outcome)
         self._journal.outcomes[f"host {verdict.name}"] += 1
-        kind, value, ended = sent.kind, sent.value, now if verdict in (Verdict.GOOD, Verdict.MISCOMPARE) else inf
+        kind = sent.kind
+        value = sent.value
+        ended = now if verdict in (Verdict.GOOD, Verdict.MISCOMPARE) else inf
         if verdict is Verdict.WRITE_PROTECTED:
             self._journal.violated(f"{sent.who} got DATA PROTECT, write protected, for an active/active volume")
         shows_admission = verdict is Verdict.CONFLICT or (verdict is Verdict.GOOD and kind is not Kind.READ)
@@ -345,7 +354,8 @@ def _has_fua(value: int) -> bool:
 
 def _encode(command: _Command, operation: Operation) -> tuple[int, bytes, bytes, int]:
     """Return the LUN, the CDB, the data to send and the number of bytes to receive."""
-    lun, data = LUNS[command.pair], numbered(operation.value, 1)
+    lun = LUNS[command.pair]
+    data = numbered(operation.value, 1)
     if command.kind is Kind.READ:
         return lun, read_cdb(command.lba, 1), b"", BLOCK
     if command.kind is Kind.WRITE:

@@ -26,7 +26,9 @@ _MAX_COALESCED_SECONDS = 20e-6
 """Data that takes longer to transmit is not appended to an earlier segment, because it would arrive too early."""
 _SEGMENT_SECONDS = 0.1
 """Data that takes longer to transmit arrives in several segments."""
-_FIN, _RESET = b"FIN", b"RST"  # distinguished from data by identity
+# distinguished from data by identity
+_FIN = b"FIN"
+_RESET = b"RST"
 
 
 class Machine:
@@ -255,7 +257,8 @@ class Network:
     async def connect(self, factory: Callable[[], Any], host: str, port: int) -> tuple[Endpoint, Any]:
         process = PROCESS.get()
         assert process is not None
-        there, back = self.path(process.machine.name, host), self.path(host, process.machine.name)
+        there = self.path(process.machine.name, host)
+        back = self.path(host, process.machine.name)
         for again in (*_SYN_SECONDS, None):
             await asyncio.sleep(self._delay(there) + self._delay(back))
             if self.machines[host].up and not there.blocked and not back.blocked:
@@ -276,7 +279,8 @@ class Network:
         near = Endpoint(self, process, own, listener.name)
         far = Endpoint(self, listener.process, listener.name, own)
         near.peer, far.peer = far, near
-        near.number, far.number = 2 * self._connections, 2 * self._connections + 1
+        near.number = 2 * self._connections
+        far.number = 2 * self._connections + 1
         near.outgoing, far.outgoing = _Pipe(there), _Pipe(back)
         self.endpoints[near] = self.endpoints[far] = None
         self.journal.note("connect", near.number, *own, *listener.name)
@@ -290,7 +294,8 @@ class Network:
 
     def send(self, sender: Endpoint, data: bytes) -> None:
         """Queue data for in-order delivery, occasionally split into two segments."""
-        receiver, pipe = sender.peer, sender.outgoing
+        receiver = sender.peer
+        pipe = sender.outgoing
         if receiver.gone:
             receiver.unheard = True
             if receiver.process.machine.up:
@@ -298,7 +303,9 @@ class Network:
             return
         if self._try_coalesce(pipe, data):
             return
-        path, pieces, pipe.sent_at = pipe.path, [data], self.loop.now()
+        path = pipe.path
+        pieces = [data]
+        pipe.sent_at = self.loop.now()
         if len(data) > (size := int(_SEGMENT_SECONDS * path.bytes_per_second)):
             pieces = [data[at : at + size] for at in range(0, len(data), size)]
         elif data is not _FIN and len(data) > 1 and self.random.random() < _SEGMENT_SPLIT:
@@ -344,8 +351,10 @@ class Network:
     def unblock(self, source: str, destination: str) -> None:
         """Unblock one direction and deliver the data that was held up."""
         path = self.path(source, destination)
-        path.blocked, path.max_segment_bytes = False, inf
-        stalled, path.stalled = path.stalled, {}
+        path.blocked = False
+        path.max_segment_bytes = inf
+        stalled = path.stalled
+        path.stalled = {}
         for pipe in stalled:
             receiver = self.stalled.pop(pipe)
             self.loop.call_soon(receiver.drain, context=receiver.process.context)
@@ -353,7 +362,8 @@ class Network:
     def reset_between(self, one: str, other: str) -> None:
         """Reset both ends of every connection between two machines."""
         for endpoint in list(self.endpoints):
-            name, peer = endpoint.process.machine.name, endpoint.peer.process.machine.name
+            name = endpoint.process.machine.name
+            peer = endpoint.peer.process.machine.name
             if {name, peer} == {one, other} and not endpoint.closed:
                 self.reset(endpoint, endpoint.peer.outgoing)
 

@@ -98,7 +98,8 @@ class Operator:
             )
         while True:
             await asyncio.sleep((0.3 if self.calm else self._habits.think) * self._random.expovariate(1.0))
-            array, pair = self._random.choice(tuple(SERIALS)), self._random.choice(self._pairs)
+            array = self._random.choice(tuple(SERIALS))
+            pair = self._random.choice(self._pairs)
             try:
                 status = await report_pair_status(self._clients[array], LUNS[pair], _SECONDS)
                 await self._act(array, pair, status)
@@ -286,7 +287,8 @@ class Operator:
             await self._name(array, pair, verb, status, good)
 
     async def _disturb(self, array: str, pair: str, status: PairStatus) -> None:
-        random, habits = self._random, self._habits
+        random = self._random
+        habits = self._habits
         if random.random() < habits.delete:
             await self._do(array, pair, PairControlOut(PairOut.DELETE))
         elif random.random() < self._split_chance(pair, status):

@@ -123,7 +123,8 @@ class PersistentFaults:
 
     def _break_link(self, fault: Fault, repair: ExitStack) -> None:
         """Make the link refuse connections, drop large packets, drop all packets in one or both directions, or lag."""
-        near, far = fault.array.name, fault.array.peer
+        near = fault.array.name
+        far = fault.array.peer
         paths = self._sites.link
         match fault.mode:
             case Mode.DEAD:
@@ -150,7 +151,8 @@ class PersistentFaults:
         """Make the witness vanish, refuse requests, execute them without a reply, or lag, for one array or both."""
         names = [fault.array.name, fault.array.peer][: self._random.choice((1, 2))]
         for name in names:
-            there, back = self._network.path(name, WITNESS), self._network.path(WITNESS, name)
+            there = self._network.path(name, WITNESS)
+            back = self._network.path(WITNESS, name)
             match fault.mode:
                 case Mode.DEAD:
                     self._block(name, WITNESS, repair)

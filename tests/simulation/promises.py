@@ -19,7 +19,8 @@ _PROMISES = (FrameType.PROPOSE, FrameType.STATE, FrameType.RESERVATION)
 @contextmanager
 def checking_promises(sites: Sites) -> Iterator[None]:
     """Compare an array's memory with its state directory whenever it answers one of ``_PROMISES`` with DONE."""
-    receive, send = PairControl.receive, LinkTransport.send
+    receive = PairControl.receive
+    send = LinkTransport.send
     pending: dict[tuple[object, int], tuple[PairControl, FrameType]] = {}
 
     async def on_receive(control: PairControl, frame: Frame) -> None:
@@ -43,7 +44,8 @@ def checking_promises(sites: Sites) -> Iterator[None]:
 
 def _lost_by_restart(array: SimulatedArray, control: PairControl, kind: FrameType) -> str:
     """Describe the part of the array's promise that is not durable, or return "" if all of it is."""
-    name, memory = control.replica.identity.name, control.replica.record
+    name = control.replica.identity.name
+    memory = control.replica.record
     stored = array.state.records.get(name, PairRecord())
     if next_unused_epoch(stored) < next_unused_epoch(memory):
         return f"would forget epoch {next_unused_epoch(memory) - 1}"

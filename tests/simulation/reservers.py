@@ -52,7 +52,8 @@ class Reserver:
 
     async def run(self, client: Client, may_work: Callable[[], bool]) -> None:
         """Send commands until cancelled, pausing while ``may_work()`` is false."""
-        self._client, self._key = client, 0
+        self._client = client
+        self._key = 0
         while True:
             await asyncio.sleep(self._fencing.think * self._random.expovariate(1.0))
             if not may_work():
@@ -92,7 +93,8 @@ class Reserver:
         key = self._number << 32 | self._made
         ignoring = not self._key or self._random.random() < 0.3
         action = _Out.REGISTER_AND_IGNORE_EXISTING_KEY if ignoring else _Out.REGISTER
-        old, self._key = self._key, 0
+        old = self._key
+        self._key = 0
         if await self._send_pr_out(action, old, key) is Answer.GOOD:
             self._key = key
 

@@ -54,7 +54,8 @@ def summarize_run(sites: Environment, seed: int, checked: tuple[int, int], *, di
 
 def run_until_violation(sites: Environment, scenario: Coroutine[None, None, None]) -> None:
     """Run ``scenario`` until it returns or a violation occurs, then kill all processes and close the loop."""
-    loop, journal = sites.loop, sites.journal
+    loop = sites.loop
+    journal = sites.journal
 
     def on_unhandled(_: object, context: dict[str, Any]) -> None:
         error = context.get("exception")
@@ -129,8 +130,13 @@ def _set_clocks(wall_clock: Callable[[], float], monotonic: Callable[[], float])
 @contextmanager
 def surroundings(sites: Environment, seed: int, *, verbose: bool) -> Iterator[None]:
     """Take over logging, the clocks and the global random generator, and disable garbage collection, for a run."""
-    root, wall_clock, monotonic, chance = logging.getLogger(), time.time, time.monotonic, random.getstate()
-    handler, level, disabled = _LogToJournal(sites), root.level, logging.root.manager.disable
+    root = logging.getLogger()
+    wall_clock = time.time
+    monotonic = time.monotonic
+    chance = random.getstate()
+    handler = _LogToJournal(sites)
+    level = root.level
+    disabled = logging.root.manager.disable
     root.addHandler(handler)
     root.setLevel(logging.INFO if verbose else logging.ERROR)
     logging.disable(logging.NOTSET)

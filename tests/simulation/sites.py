@@ -34,7 +34,8 @@ class Sites(Environment):
 
     def __init__(self, seed: int, features: Features) -> None:
         super().__init__(seed)
-        self.features, random = features, self.random
+        self.features = features
+        random = self.random
         self.order = WriteOrder(self.loop.now)
         self.etcd = SimulatedEtcd(self.network, random, self.journal)
         a, b = (SimulatedArray(name, self.network, features, self.etcd) for name in SERIALS)

@@ -97,7 +97,8 @@ class SimulatedStateDirectory:
         The array never acts on a save that its watchdog has abandoned, and overwrites it before it reconnects. Such a
         save is therefore reported only if a crash comes first.
         """
-        pairs, tables = self._changed_names("pair"), self._changed_names("pair_reservation")
+        pairs = self._changed_names("pair")
+        tables = self._changed_names("pair_reservation")
         self.records.update({name: self._store.load_pair(name) for name in pairs})
         self._load_snapshots()
         if self._store.watchdog._is_stalled:
@@ -109,7 +110,8 @@ class SimulatedStateDirectory:
 
     def _load_snapshots(self) -> None:
         if (rows := self._database.execute("SELECT * FROM snapshot").fetchall()) != self._snapshot_rows:
-            self._snapshot_rows, self.snapshots = rows, self._store.load_snapshots()
+            self.snapshots = self._store.load_snapshots()
+            self._snapshot_rows = rows
 
     def _report(self, pairs: list[str], tables: list[str]) -> None:
         for name in pairs:
@@ -124,7 +126,8 @@ class SimulatedStateDirectory:
         """Return the names of the rows that were written since the last call. Each write gets a new rowid."""
         query = f"SELECT *, rowid FROM {table} ORDER BY rowid"  # noqa: S608 (a constant)
         rows = self._database.execute(query).fetchall()
-        before, self._rows[table] = self._rows[table], set(rows)
+        before = self._rows[table]
+        self._rows[table] = set(rows)
         return [row[0] for row in rows if row not in before]
 
     def crash(self) -> None:
@@ -152,7 +155,10 @@ class SimulatedStateDirectory:
         """Replace the directory with an empty one. The array must not be running."""
         sqlite3.Connection.close(self._database)
         self._database = sqlite3.connect(":memory:", factory=_Database)
-        self.bitmaps, self.records, self.snapshots, self._snapshot_rows = {}, {}, [], []
+        self.bitmaps = {}
+        self.records = {}
+        self.snapshots = []
+        self._snapshot_rows = []
 
     def close(self) -> None:
         for database in (self._database, *self._backups):
@@ -232,7 +238,8 @@ class SimulatedBitmapFile:
     """A simulated ``target.volumes.bitmap_file.BitmapFile``."""
 
     def __init__(self, directory: SimulatedStateDirectory, name: str, watchdog: StateWatchdog) -> None:
-        self._directory, self._name = directory, name
+        self._directory = directory
+        self._name = name
         self._watchdog = watchdog
         self._writer = _Writer(self._directory, 0.001)
 

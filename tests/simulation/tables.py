@@ -132,7 +132,8 @@ class Tables:
         """Check and register a reservation record that has become durable."""
         before = self._records[pair, serial]
         self._records[pair, serial] = record
-        entry, vote = record.committed, record.prepared
+        entry = record.committed
+        vote = record.prepared
         if vote is not None:
             self._journal.note(serial, pair, "votes for", *vote.update.version, vote.update.state)
         if entry != before.committed:

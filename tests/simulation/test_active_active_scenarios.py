@@ -90,7 +90,8 @@ def test_pair_reconnects_after_standalone_array_deletes_it_in_a_split_brain() ->
     """The loser of the tiebreak is deleted by force. The winner needs no force, and the link stays up."""
 
     async def script(cluster: ActiveActiveCluster) -> None:
-        arrays, operator = cluster.sites.arrays, cluster.operator
+        arrays = cluster.sites.arrays
+        operator = cluster.operator
         loser, winner = sorted(arrays, key=lambda array: array.controls[DATA].replica.role)
         cluster.faults.inject(Fault(Part.ARRAY, Mode.STALLED, loser))
         await asyncio.sleep(5.0)

@@ -67,7 +67,8 @@ def test_mutant_is_caught(name: str) -> None:
 @pytest.mark.parametrize(("length", "lands"), [(REGION_BYTES, False), (4 * BLOCK, True)])
 async def test_resync_write_torn_by_crash_is_not_reported_as_host_write(length: int, lands: bool) -> None:
     """Seed 1324666027: old data in a torn resync write was reported as a write after PREEMPT AND ABORT."""
-    disk, landed = Disk(Random(1), Journal()), list[int]()
+    disk = Disk(Random(1), Journal())
+    landed: list[int] = []
     disk.landed = lambda volume, number: landed.append(number)
     volume = SimulatedVolume(disk, "data0", 2 * REGION_BYTES)
     write = asyncio.create_task(volume.write(0, numbered(6, length // BLOCK)))
@@ -144,7 +145,8 @@ def test_unflushed_write_may_be_lost_after_s_vol_power_loss_and_takeover(
 def test_write_that_outlived_its_session_may_be_applied_in_next_epoch(late: bool, again: bool, seen: list[int]) -> None:
     """The write can wait in the array during a swap, but not beyond its host's next session."""
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: False)
-    created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
+    created = PairEpoch(1, "1", PairState.COPY)
+    split = PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
     registers.decided("data", PairEpoch(), created)
     registers.decided("data", created, split)
     registers.end_write(registers.begin_write("data", "1", range(8, 9), 3), Outcome.ACKNOWLEDGED)
@@ -162,7 +164,8 @@ def test_write_that_outlived_its_session_may_be_applied_in_next_epoch(late: bool
 def test_write_in_flight_during_swap_may_reach_both_arrays(outlived: bool) -> None:
     """Seed 3485668925: the write was mirrored from the new P-VOL and acknowledged, and then the peer took over."""
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
-    created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
+    created = PairEpoch(1, "1", PairState.COPY)
+    split = PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
     swapped = PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
     registers.decided("data", PairEpoch(), created)
     registers.decided("data", created, split)
@@ -203,7 +206,8 @@ def test_resync_from_s_vol_that_lost_power_may_lose_unflushed_write(unnoticed: b
 def test_write_concurrent_with_split_may_be_discarded_by_swap(late: bool) -> None:
     """Seed 800002080: the writable S-VOL's data was discarded while the acknowledgement was in flight."""
     registers = Registers(Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: True)
-    created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
+    created = PairEpoch(1, "1", PairState.COPY)
+    split = PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
     registers.decided("data", PairEpoch(), created)
     registers.mirroring("data", "2")
     write = registers.begin_write("data", "2", range(1), 7)
@@ -226,7 +230,8 @@ def test_split_committed_after_mirroring_stopped_may_leave_old_data_on_s_vol(alo
     registers = Registers(
         Journal(), ("1", "2"), ("data",), lambda pair, serial: serial, lambda pair, serial: mirrors[0]
     )
-    created, split = PairEpoch(1, "1", PairState.COPY), PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
+    created = PairEpoch(1, "1", PairState.COPY)
+    split = PairEpoch(2, "1", PairState.PSUS, s_vol_writable=True)
     registers.decided("data", PairEpoch(), created)
     registers.mirroring("data", "2")
     registers.end_write(registers.begin_write("data", "1", range(1), 6), Outcome.ACKNOWLEDGED)
@@ -254,7 +259,8 @@ def test_p_vol_may_hold_any_data_if_pair_is_deleted_during_fetch(fetched: bool) 
 
 
 def test_swapped_p_vol_counts_as_complete_once_it_has_reached_pair() -> None:
-    ledger, swapped = Ledger(Journal(), ("1", "2"), ("data",)), PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
+    ledger = Ledger(Journal(), ("1", "2"), ("data",))
+    swapped = PairEpoch(3, "2", PairState.COPY, Side.S_VOL)
     ledger.saved("1", "data", PairRecord(prepared=swapped))
     ledger.saved("2", "data", PairRecord(swapped, PairState.COPY))
     assert ledger.truth("data") == swapped and not ledger.whole("data")
@@ -271,8 +277,11 @@ def test_blocks_of_dependent_writes_exist_and_have_no_other_writer() -> None:
 
 def test_suspended_s_vols_that_are_not_crash_consistent_are_detected() -> None:
     """No mutant reaches this check, because a non-atomic suspension is detected first."""
-    journal, serials, pairs = Journal(), ("1", "2"), (DATA, LOG)
-    ledger, numbers = Ledger(journal, serials, pairs), {LOG: 10, DATA: 11}
+    journal = Journal()
+    serials = ("1", "2")
+    pairs = (DATA, LOG)
+    ledger = Ledger(journal, serials, pairs)
+    numbers = {LOG: 10, DATA: 11}
     groups = Groups(journal, ledger, serials, pairs, lambda serial, pair, lba: numbers[pair], lambda pair, serial: True)
     mirroring = PairRecord(PairEpoch(1, "1", PairState.COPY), PairState.PAIR, was_in_sync=True)
     for pair in pairs:
@@ -294,13 +303,16 @@ def test_suspended_s_vols_that_are_not_crash_consistent_are_detected() -> None:
 @pytest.mark.parametrize("named", ["", "1", "2"])
 def test_split_brain_resync_is_a_violation_unless_its_source_was_named(named: str) -> None:
     """Both arrays force a takeover, the one with the lower epoch adopts the higher, and the pair is resynced."""
-    journal, serials, pairs = Journal(), ("1", "2"), (DATA,)
+    journal = Journal()
+    serials = ("1", "2")
+    pairs = (DATA,)
     ledger = Ledger(journal, serials, pairs)
     registers = Registers(journal, serials, pairs, lambda pair, serial: None, lambda pair, serial: False)
     ledger.decided.append(registers.decided)
     ledger.split_brain_listeners.append(registers.on_split_brain)
     mirroring = PairEpoch(1, "1", PairState.COPY)
-    one, other = PairEpoch(2, "1", PairState.PSUE, superseded="2"), PairEpoch(3, "2", PairState.PSUE, superseded="1")
+    one = PairEpoch(2, "1", PairState.PSUE, superseded="2")
+    other = PairEpoch(3, "2", PairState.PSUE, superseded="1")
 
     def decided(value: PairEpoch, *at: str) -> None:
         for serial in at:
@@ -324,7 +336,9 @@ def test_split_brain_resync_is_a_violation_unless_its_source_was_named(named: st
 
 def test_two_forced_epochs_at_one_array_are_not_a_split_brain() -> None:
     """Array 2 forces a takeover, which array 1 adopts, and then a deletion. Only 1's takeover is a split brain."""
-    journal, serials, pairs = Journal(), ("1", "2"), (DATA,)
+    journal = Journal()
+    serials = ("1", "2")
+    pairs = (DATA,)
     ledger = Ledger(journal, serials, pairs)
     split_brains: list[str] = []
     ledger.split_brain_listeners.append(split_brains.append)
@@ -332,7 +346,8 @@ def test_two_forced_epochs_at_one_array_are_not_a_split_brain() -> None:
     ledger.decided.append(registers.decided)
     ledger.split_brain_listeners.append(registers.on_split_brain)
     promoted = PairEpoch(2, "2", PairState.PSUE, superseded="1")
-    deleted, again = PairEpoch(3), PairEpoch(3, "1", PairState.PSUE, superseded="2")
+    deleted = PairEpoch(3)
+    again = PairEpoch(3, "1", PairState.PSUE, superseded="2")
     mirroring = PairEpoch(1, "1", PairState.COPY)
 
     def decided(value: PairEpoch, *at: str) -> None:

@@ -104,13 +104,15 @@ def test_retired_array_is_refused_and_serves_nothing(informant: str) -> None:
         lost, survivor = lost_and_survivor(cluster, PairRole.S_VOL)
         network.block(survivor.name, WITNESS)
         lost.kill(power=False)
-        old_image, old_volumes = lost.state.image(), dict(lost.disk.volumes)
+        old_image = lost.state.image()
+        old_volumes = dict(lost.disk.volumes)
         await rebuild_machine(lost)
         assert (await cluster.operator.run(survivor, resync("group", survivor, "--wait"))).status == 0
         network.unblock(survivor.name, WITNESS)
         await cluster.wait_until_protected("the rebuilt pairs are not protected")
         await lost.stop()
-        new_image, new_volumes = lost.state.image(), lost.disk.volumes
+        new_image = lost.state.image()
+        new_volumes = lost.disk.volumes
         lost.state.restore(old_image)
         lost.disk.volumes = old_volumes
         silent = WITNESS if informant == "link" else survivor.name

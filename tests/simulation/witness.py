@@ -47,7 +47,9 @@ class SimulatedEtcd:
     def make_successor(self, *, is_copy: bool) -> "SimulatedEtcd":
         """Return another witness on the same machine. It is empty, or has a copy of the current data."""
         successor = copy(self)
-        successor.port, successor.data, successor._backups = self.port + 1, dict(self.data if is_copy else {}), []
+        successor.port = self.port + 1
+        successor.data = dict(self.data if is_copy else {})
+        successor._backups = []
         successor.named = lambda: None
         return successor
 
@@ -59,8 +61,10 @@ class SimulatedEtcd:
 
     async def ask(self, machine: str, do: Callable[[_Data], T]) -> T:
         """Run ``do`` on the store. Raise ``StoreUnreachable`` on timeout, in which case it may still take effect."""
-        loop, random = asyncio.get_running_loop(), self._random
-        there, back = self._network.path(machine, WITNESS), self._network.path(WITNESS, machine)
+        loop = asyncio.get_running_loop()
+        random = self._random
+        there = self._network.path(machine, WITNESS)
+        back = self._network.path(WITNESS, machine)
         answer: asyncio.Future[T] = loop.create_future()
 
         def arrive() -> None:

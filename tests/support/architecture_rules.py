@@ -19,7 +19,8 @@ from graphlib import CycleError, TopologicalSorter
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = ("target/testing/",)
 INITIATOR_USERS = (*FIXTURES, "target/cli/", "target/demo/", "target/harness/")
-MAX_FUNCTION_LINES, LONG_FILE_LINES = 70, 1000
+MAX_FUNCTION_LINES = 70
+LONG_FILE_LINES = 1000
 
 # An allowlist. A module that is not listed does I/O, reads a clock, generates random numbers, keeps hidden state,
 # or has not been reviewed.

@@ -12,7 +12,8 @@ from target.harness.processes import run_to_end
 ANY = ("--portal", "127.0.0.1:0")
 _TIMEOUT_SECONDS = 20
 _PR_CAPBSET_DROP = 24
-_CAP_DAC_OVERRIDE, _CAP_NET_BIND_SERVICE = 1, 10
+_CAP_DAC_OVERRIDE = 1
+_CAP_NET_BIND_SERVICE = 10
 
 
 def _without_privileges() -> None:

@@ -64,7 +64,8 @@ async def using(site: ManagedSite, name: str) -> AsyncIterator[Callable[[bytes, 
         assert outcome.status == 0, outcome
         return bytes(outcome.data_in)
 
-    lun, session = (await find_volume(site, name))["lun"], await site.admin_session()
+    lun = (await find_volume(site, name))["lun"]
+    session = await site.admin_session()
     try:
         yield execute
     finally:

@@ -12,9 +12,12 @@ from target.iscsi.chap import ChapAccount, RandomBytes
 from target.iscsi.events import ConnectionEnded, LoginCompleted
 from tests.support.iscsi_driver import NAMES, Driver
 
-SECURITY, OPERATIONAL = Stage.SECURITY_NEGOTIATION, Stage.LOGIN_OPERATIONAL_NEGOTIATION
-USER, SECRET = "joe", b"correct horse battery"
-TARGET_USER, TARGET_SECRET = "array", b"staple and so on"
+SECURITY = Stage.SECURITY_NEGOTIATION
+OPERATIONAL = Stage.LOGIN_OPERATIONAL_NEGOTIATION
+USER = "joe"
+SECRET = b"correct horse battery"
+TARGET_USER = "array"
+TARGET_SECRET = b"staple and so on"
 ONE_WAY = AccessRule(chap=ChapAccount(USER, Secret(SECRET)))
 MUTUAL = AccessRule(chap=ChapAccount(USER, Secret(SECRET)), mutual=ChapAccount(TARGET_USER, Secret(TARGET_SECRET)))
 HASHES = {"5": "md5", "6": "sha1", "7": "sha256", "8": "sha3_256"}

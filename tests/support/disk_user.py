@@ -8,8 +8,12 @@ from initiator_shim.initiator.transport import IscsiSession
 from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import read_cdb, write_cdb
 
-GOOD, CONFLICT = 0x00, 0x18
-STANDBY, TRY_AGAIN, NO_MEDIUM, NO_SPACE = (2, 0x040B), (2, 0x040A), (2, 0x3A00), (7, 0x2707)
+GOOD = 0x00
+CONFLICT = 0x18
+STANDBY = (2, 0x040B)
+TRY_AGAIN = (2, 0x040A)
+NO_MEDIUM = (2, 0x3A00)
+NO_SPACE = (7, 0x2707)
 Result = int | tuple[int, int]
 """Result of a command: a SCSI status, or a sense key and ASC/ASCQ."""
 SECONDS = 60.0

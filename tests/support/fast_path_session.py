@@ -28,7 +28,9 @@ from target.volumes.file_volume import FileVolume
 from tests.support.iscsi_driver import NAMES, TARGET
 from tests.support.portal_client import PortalClient
 
-SIZE, BLOCK, PAGE = 1 << 20, 512, 4096
+SIZE = 1 << 20
+BLOCK = 512
+PAGE = 4096
 CONTENT = random.Random(1).randbytes(SIZE)
 OTHER = ITNexus("iqn.2026-11.org.example:other", bytes(6))
 
@@ -52,7 +54,8 @@ class Host(PortalClient):
         self, cdb: bytes, data: bytes = b"", lun: int = 0, length: int = 0, **changes: object
     ) -> ScsiCommandPdu:
         """Build the command with the next CmdSN: a write of ``data``, or a read of ``length`` bytes."""
-        number, self.cmd_sn = self.cmd_sn, self.cmd_sn + 1
+        number = self.cmd_sn
+        self.cmd_sn = self.cmd_sn + 1
         return replace(
             ScsiCommandPdu(
                 itt=number, cmd_sn=number, lun=bytes((0, lun, *bytes(6))), cdb=cdb.ljust(16, b"\0"), write=bool(data),
@@ -94,7 +97,8 @@ async def session(
     address = await portal.start("127.0.0.1:0")
     host = await Host.connect(address)
     host.address = address
-    host.units, host.server = units, server
+    host.units = units
+    host.server = server
     # Segments are too short for zero-copy reads, which could return the data of later, unfinished writes.
     keys = {**NAMES, "MaxRecvDataSegmentLength": "61440", "InitialR2T": "No"}
     keys |= {name: "CRC32C" for name, used in zip(("HeaderDigest", "DataDigest"), digests, strict=True) if used}
@@ -130,7 +134,9 @@ def commands(host: Host, rng: random.Random) -> list[ScsiCommandPdu]:
     once = iter(rng.sample(range(1024, 2048, 16), 40))
 
     def any_command() -> ScsiCommandPdu:
-        lba, lun, kind = rng.randrange(0, 1000, 8), rng.randrange(2), rng.random()
+        lba = rng.randrange(0, 1000, 8)
+        lun = rng.randrange(2)
+        kind = rng.random()
         if kind < 0.4:
             return host.reads(lba + rng.choice((0, 0, 3)), rng.choice((1, 8, 8, 8, 16)), lun, rng.choice((0x28, 0x88)))
         if kind < 0.8:
@@ -270,6 +276,7 @@ class MirroredVolume(FileVolume):
     def complete(self, error: Exception | None = None) -> None:
         """Complete all pending batches, with ``error`` if it is given, and clear ``is_stalled``."""
         self.is_stalled = False
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for done, result in waiting:
             done(error or result)

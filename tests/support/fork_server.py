@@ -89,7 +89,9 @@ class _ForkedProcess(asyncio.subprocess.Process):
 
     def __init__(self) -> None:
         self._pipes = self._reports, self._output, self._errors = _Pipe(), _Pipe(), _Pipe()
-        self.stdin, self.stdout, self.stderr = None, self._output.reader, self._errors.reader
+        self.stdin = None
+        self.stdout = self._output.reader
+        self.stderr = self._errors.reader
         self._status: int | None = None
 
     async def start(

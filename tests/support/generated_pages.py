@@ -182,7 +182,8 @@ def _format_default(key: Key) -> str:
 
 
 def _configuration_keys(table: type[Table]) -> str:
-    docstrings, rows = _read_field_docstrings(table), []
+    docstrings = _read_field_docstrings(table)
+    rows = []
     for name, key in list_keys(table).items():
         if name != FORBIDDEN_KEY:
             meaning, _, default = docstrings[key.attribute].removesuffix(".").partition(". Default: ")

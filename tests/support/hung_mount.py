@@ -14,7 +14,9 @@ import pytest
 @contextmanager
 def hung(mount: Path) -> Iterator[list[str]]:
     """Block the queries below ``mount``, and yield their names. One on the event loop fails the test instead."""
-    resumed, stuck, loop_thread = threading.Event(), list[str](), threading.current_thread()
+    resumed = threading.Event()
+    stuck: list[str] = []
+    loop_thread = threading.current_thread()
 
     def hang(call: Callable[..., Any], file: Any, *arguments: Any, **options: Any) -> Any:
         path = os.readlink(f"/proc/self/fd/{file}") if isinstance(file, int) else os.fsdecode(file)

@@ -12,7 +12,8 @@ from target.harness.waiting import wait_until
 @asynccontextmanager
 async def idle_http_clients(url: str) -> AsyncIterator[None]:
     """Exceed the connection limit of ``url`` during the block. Raises WaitTimeout unless the oldest is disconnected."""
-    parts, (_, limit) = urlsplit(url), HTTP_CONNECTION_LIMITS
+    parts = urlsplit(url)
+    _, limit = HTTP_CONNECTION_LIMITS
     with ExitStack() as stack:
         readers = []
         for _ in range(limit + 1):

@@ -39,7 +39,8 @@ def loop_devices(losetup: str, file: Path) -> Iterator[AttachLoop]:
 @pytest.fixture(name="disk")
 def freezable_disk(attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]) -> Iterator[Path]:
     """Yield the mount point of a new ext4 file system on a loop device."""
-    device, directory = attach_loop(), tmp_path / "disk"
+    device = attach_loop()
+    directory = tmp_path / "disk"
     directory.mkdir()
     subprocess.run([require_tool("mkfs.ext4"), "-q", device], check=True)
     subprocess.run([require_tool("mount"), device, directory], check=True)

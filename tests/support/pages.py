@@ -60,7 +60,8 @@ class Page:
         for fence in _FENCE.finditer(self.text):
             before = self.text[: fence.start()]
             directives = dict(_DIRECTIVE.findall(before))
-            not_run, stops = directives.get("not run by the tests", ""), directives.get("the tests stop", "")
+            not_run = directives.get("not run by the tests", "")
+            stops = directives.get("the tests stop", "")
             yield Block(before.count("\n") + 1, fence[1], dedent(fence[2]), not_run, stops)
 
     @property

@@ -7,7 +7,8 @@ from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 
 VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
 PAIR = '[[pairs]]\nname = "later"\nvolume = "later"\n'
-TASK_SET_FULL, NOT_READY = 0x28, b"\2"
+TASK_SET_FULL = 0x28
+NOT_READY = b"\2"
 
 
 async def reload(array: ArrayUnderTest, *sections: str) -> str:

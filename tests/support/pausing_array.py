@@ -13,7 +13,8 @@ PAUSED = "the restore is paused"
 
 
 def _run() -> None:
-    marker, write = Path(sys.argv[sys.argv.index("--state-dir") + 1], "pause"), write_back._write_sparse
+    marker = Path(sys.argv[sys.argv.index("--state-dir") + 1], "pause")
+    write = write_back._write_sparse
 
     async def write_and_pause(base: Volume, offset_bytes: int, data: Buffer) -> None:
         await write(base, offset_bytes, data)

@@ -53,7 +53,8 @@ class PortalClient:
 
     def use_digests(self, header: bool, data: bool) -> None:
         """Enable the digests that the login negotiated."""
-        self._stream.header_digest, self._stream.data_digest = header, data
+        self._stream.header_digest = header
+        self._stream.data_digest = data
 
     async def receive(self) -> Pdu:
         async with asyncio.timeout(ANSWER_SECONDS):

@@ -14,7 +14,8 @@ from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays
 from tests.support.shims import RESERVE_6, ShimUnderTest, shim
 
 DEADLINE = 1.5
-QUORUM, DATA = 0, 1
+QUORUM = 0
+DATA = 1
 
 
 @dataclass
@@ -50,7 +51,8 @@ async def cluster(directory: Path, *data: PairSpec, group: str = "") -> AsyncIte
     ):
         for lun in range(len(pairs)):
             await arrays.create(lun)
-        host_a, host_b = await shim_a.host("a"), await shim_b.host("b")
+        host_a = await shim_a.host("a")
+        host_b = await shim_b.host("b")
         running = Cluster(arrays, shim_a, shim_b, host_a, host_b)
         await running.split()
         try:

@@ -109,7 +109,8 @@ class RawInitiator:
             async with asyncio.timeout(within):
                 while data := await self._reader.read(1 << 16):
                     self._received += [decode_pdu(raw) for raw in self._stream.receive_data(data)]
-        received, self._received = self._received, []
+        received = self._received
+        self._received = []
         return received
 
     async def log_in(self, iqn: str, **pairs: str) -> dict[str, str]:

@@ -14,7 +14,8 @@ from storage_model.standards.iscsi_text import format_text
 HOST_NAME = "iqn.2026-11.org.example:host"
 TARGET = "iqn.2026-11.org.example:array"
 ISID = bytes.fromhex("800102030405")
-SHIM, ARRAY = "127.0.0.1:3261", "10.0.0.1:3260"
+SHIM = "127.0.0.1:3261"
+ARRAY = "10.0.0.1:3260"
 RESERVE_6 = bytes((0x16,)).ljust(16, b"\0")
 
 

@@ -7,9 +7,13 @@ from pathlib import Path
 from initiator_shim.initiator.transport import IscsiSession
 from target.harness.arrays import ArrayProgram, Shim
 
-RESERVE_6, RELEASE_6, RESERVE_10 = b"\x16" + bytes(5), b"\x17" + bytes(5), b"\x56" + bytes(9)
+RESERVE_6 = b"\x16" + bytes(5)
+RELEASE_6 = b"\x17" + bytes(5)
+RESERVE_10 = b"\x56" + bytes(9)
 TEST_UNIT_READY = bytes(6)
-GOOD, CHECK_CONDITION, RESERVATION_CONFLICT = 0x00, 0x02, 0x18
+GOOD = 0x00
+CHECK_CONDITION = 0x02
+RESERVATION_CONFLICT = 0x18
 UNIT_ATTENTION = 6
 PLAIN_TARGET = "iqn.2026-11.org.pairvol:plain"
 

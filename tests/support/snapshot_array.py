@@ -10,7 +10,8 @@ from target.configuration.config import ArrayConfig, parse_config
 from tests.support.array_reload import started_array
 
 SIZE_BYTES = 16 * REGION_BYTES
-OLD, NEW = b"old!" * 1024, b"new!" * 1024
+OLD = b"old!" * 1024
+NEW = b"new!" * 1024
 FILE = f'[[volumes]]\nname = "v"\nlun = 0\nldev = 1\nfile = "v.img"\nsize = "{SIZE_BYTES}"\n'
 MEMORY = FILE.replace('file = "v.img"', "memory = true")
 OTHER = f'[[volumes]]\nname = "other"\nlun = 1\nldev = 2\nfile = "other.img"\nsize = "{SIZE_BYTES}"\n'

@@ -34,7 +34,8 @@ class FakeSideFiles:
     def __init__(self, power: Power) -> None:
         self._power = power
         self.files: dict[int, FakeDisk] = {}
-        self.is_full, self.can_delete = False, True
+        self.is_full = False
+        self.can_delete = True
 
     async def list_numbers(self) -> Collection[int]:
         return list(self.files)
@@ -91,11 +92,9 @@ class Bench:
 
     def __init__(self) -> None:
         power = Power(0)
-        self.disk, self.store, self.catalog = (
-            FakeDisk(SIZE_BYTES, delay=power.step),
-            FakeSideFiles(power),
-            FakeCatalog(power),
-        )
+        self.disk = FakeDisk(SIZE_BYTES, delay=power.step)
+        self.store = FakeSideFiles(power)
+        self.catalog = FakeCatalog(power)
 
     async def start(self, clock: Callable[[], float] = lambda: 0.0) -> None:
         self.changed = asyncio.Event()

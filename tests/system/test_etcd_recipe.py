@@ -30,7 +30,8 @@ DEADLINE = 60.0
 async def test_etcd_recipe_gives_a_witness_that_survives_the_loss_of_a_member(
     tmp_path: Path, require_root: None, require_tool: Callable[[str], str]
 ) -> None:
-    etcd, network = require_tool("etcd"), f"127.77.{secrets.randbelow(256)}."
+    etcd = require_tool("etcd")
+    network = f"127.77.{secrets.randbelow(256)}."
     require_tool("openssl")
     blocks = [block.text.replace("192.0.2.", network) for block in page("target/docs/witness.md").blocks]
     certificates, member, witness_set = blocks[-3:]

@@ -59,8 +59,10 @@ def qemu_io(program: str, host: dict, site: str, command: str) -> list[str]:
 async def test_seven_commands_suffice_for_a_protected_volume(
     tmp_path: Path, require_root: None, require_tool: Callable[[str], str]
 ) -> None:
-    authority, entered = Authority(tmp_path), list[str]()
-    client, qemu = authority.issue("client", None), require_tool("qemu-io")
+    authority = Authority(tmp_path)
+    entered: list[str] = []
+    client = authority.issue("client", None)
+    qemu = require_tool("qemu-io")
 
     async def enter(site: str, *words: str) -> str:
         entered.append(f"{site}$ {' '.join(words)}")

@@ -8,7 +8,9 @@ from tests.support import architecture_rules as rules
 from tests.support.architecture_rules import Kind, Rule, SourceFile
 from tests.support.blocking_calls import find_unguarded_calls
 
-PURE, COROUTINE, IO = '"""A subject."""\n', '"""A subject. [C]"""\n', '"""A subject. [IO]"""\n'
+PURE = '"""A subject."""\n'
+COROUTINE = '"""A subject. [C]"""\n'
+IO = '"""A subject. [IO]"""\n'
 
 
 def messages(rule: Rule, path: str, text: str) -> list[str]:

@@ -20,7 +20,8 @@ from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, draw_chart
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
 from tests.system.minimal_debian import README_COMMANDS
 
-ARCHITECTURE, WIRE_FORMATS = page("target/README.md"), page("storage_model/README.md")
+ARCHITECTURE = page("target/README.md")
+WIRE_FORMATS = page("storage_model/README.md")
 MAX_COLUMNS = 120
 _CODE = re.compile(r"`([^`]+)`")
 

@@ -139,7 +139,8 @@ def _describe(module: ModuleType, name: str, value: Any) -> Iterator[Fact]:
 def describe_record(kind: type) -> list[Fact]:
     """Describe a Struct, a dataclass or a named tuple, and the types of its fields."""
     record: Any = inspect.type_info(kind)
-    owner, is_positional = record.cls.__name__, getattr(record, "array_like", issubclass(record.cls, tuple))
+    owner = record.cls.__name__
+    is_positional = getattr(record, "array_like", issubclass(record.cls, tuple))
     is_strict = issubclass(record.cls, Stored)
     tag = f", {record.tag_field} {record.tag}" if getattr(record, "tag", None) else ""
     shape = f"array of {' '.join(field.name for field in record.fields)}" if is_positional else "object"

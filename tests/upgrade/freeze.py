@@ -73,7 +73,8 @@ def _pack_code(directory: Path, archive: Path) -> None:
 @contextmanager
 def _generating_test_keys() -> Iterator[None]:
     """Make the setup generate the private keys 1, 2 and 3, with certificates that last for 900 years."""
-    keys, names = itertools.count(1), itertools.count(1)
+    keys = itertools.count(1)
+    names = itertools.count(1)
     with (
         patch.object(ec, "generate_private_key", lambda curve: ec.derive_private_key(next(keys), curve)),
         patch.object(certificates, "secrets", SimpleNamespace(token_hex=lambda _: f"TEST ONLY {next(names)}")),
@@ -101,7 +102,9 @@ async def _write(sites: Installation, lun: int, regions: range, label: str) -> N
 
 async def _populate(sites: Installation) -> Expected:
     """Create the state. If a new format stores a new kind of state, create some here, and check it in the tests."""
-    berlin, paris, node = sites.berlin, sites.paris, sites.node
+    berlin = sites.berlin
+    paris = sites.paris
+    node = sites.node
     (secret := sites.directory / "chap-secret").write_text(CHAP_SECRET)
     secret.chmod(0o600)
     for line in (

@@ -29,7 +29,8 @@ from target.model.health.report import Health, Kind, Level
 from tests.matrix.hosts import GOOD, Host
 
 VERSIONS_DIRECTORY = Path(__file__).with_name("versions")
-ACTIVE_ACTIVE, ACTIVE_PASSIVE = 0, 1
+ACTIVE_ACTIVE = 0
+ACTIVE_PASSIVE = 1
 """The LUNs of the volumes ``aa`` and ``ap``."""
 CHAP_HOST = "iqn.2026-11.org.example:backup"
 CHAP_SECRET = "test-only-chap-secret"
@@ -123,7 +124,8 @@ class Installation:
     """The sites and the witness on their fixed ports, and the host ``node``, which may use both volumes."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.node = directory, Host("node")
+        self.directory = directory
+        self.node = Host("node")
         self.witness = Witness(directory, name="witness")
         self.both = self.berlin, self.paris = ManagedSite(directory, "berlin"), ManagedSite(directory, "paris")
         for site, port in zip(self.both, (WITNESS_PORT + 2, WITNESS_PORT + 4), strict=True):

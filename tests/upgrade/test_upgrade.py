@@ -120,14 +120,16 @@ class Writer:
     """A multipath host that writes each free block of ``lun`` once, and retries a failed write at the other site."""
 
     def __init__(self, sites: Installation, lun: int) -> None:
-        self._sites, self._lun = sites, lun
+        self._sites = sites
+        self._lun = lun
         self.acknowledged = bytearray()
         self.task = asyncio.create_task(self._write_blocks())
 
     async def _write_blocks(self) -> None:
         paths = itertools.cycle(self._sites.both)
         for block in FREE_BLOCKS:
-            cdb, data = bytes.fromhex(f"2a 00 {block:08x} 00 0001 00"), block.to_bytes(8) * (BLOCK_BYTES // 8)
+            cdb = bytes.fromhex(f"2a 00 {block:08x} 00 0001 00")
+            data = block.to_bytes(8) * (BLOCK_BYTES // 8)
             outcome = ""
             while outcome != GOOD:
                 await asyncio.sleep(WRITE_INTERVAL_SECONDS)
@@ -161,7 +163,8 @@ async def test_rolling_upgrade_loses_no_write(
     sites: Installation, old: tuple[FrozenVersion, Path], order: tuple[str, str]
 ) -> None:
     """Follow target/docs/upgrading.md. berlin opens the link, so the order decides which version does that."""
-    expected, (first, second) = sites.unpack(old[0]), (getattr(sites, name) for name in order)
+    expected = sites.unpack(old[0])
+    first, second = (getattr(sites, name) for name in order)
     sites.use_code(old[1])
     await sites.start()
     await sites.run(sites.berlin, "pair resync ap")
@@ -183,7 +186,8 @@ async def test_rolling_upgrade_loses_no_write(
             await sites.make_primary(other)
             await site.stop()
             await until_written()
-            site.root, versions[site.site] = ROOT, VERSION
+            site.root = ROOT
+            versions[site.site] = VERSION
             await site.start()
             peer_protocol = old[0].numbers["link"] if site is first else max(VERSIONS)
             for health in await sites.until_healthy():

@@ -203,7 +203,8 @@ class Testbed:
             await self._grow(lun, size)
 
     async def _grow(self, lun: int, size: str) -> None:
-        unit, size_bytes = self.find_unit(lun), parse_size(size, "size")
+        unit = self.find_unit(lun)
+        size_bytes = parse_size(size, "size")
         if unit.coordinator is not None:
             raise UserError(f"LUN {lun} is shared with another array", fix="use pairvol volume grow")
         if size_bytes <= unit.volume.size_bytes or size_bytes % unit.block_length:
@@ -346,7 +347,8 @@ class Testbed:
         self._check_standalone("a snapshot")
         async with self._operation_lock:
             await self._wait_state_lost()
-            volumes, name = [each.name for each in self.array.config.volumes], f"test-{secrets.token_hex(4)}"
+            volumes = [each.name for each in self.array.config.volumes]
+            name = f"test-{secrets.token_hex(4)}"
             if not volumes:
                 raise UserError("the array has no volume to take a snapshot of", fix="add a volume first")
             return await self.array.snapshots.create(volumes, volumes[0], name)

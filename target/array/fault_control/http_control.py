@@ -29,7 +29,9 @@ from target.faults.injector import SetFault
 from target.model.api import JsonObject
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-_LUN, _PORT, _FAULT = r"/luns/{lun:\d{1,5}}", r"/ports/{port:\d{1,5}}", r"/faults/{id:\d{1,18}}"
+_LUN = r"/luns/{lun:\d{1,5}}"
+_PORT = r"/ports/{port:\d{1,5}}"
+_FAULT = r"/faults/{id:\d{1,18}}"
 _SNAPSHOT = r"/snapshots/{id:\d{1,18}}"
 _BLOCKS = _LUN + r"/blocks/{lba:\d{1,18}}"
 _VOLUME_SETTINGS = (
@@ -189,7 +191,8 @@ class ArrayResources:
         return _reply([_describe_fault(each) for each in removed])
 
     async def _get_fault(self, request: web.Request) -> web.Response:
-        fault, hits = self._find_fault(request), _parse_number(request.query.get("hits", "0"), "hits")
+        fault = self._find_fault(request)
+        hits = _parse_number(request.query.get("hits", "0"), "hits")
         if not await fault.wait_for_hits(hits):
             raise web.HTTPConflict(text=f"fault {fault.fault} has ended after {fault.hits} of {hits} hits\n")
         return _reply(_describe_fault(fault))
@@ -212,7 +215,8 @@ class ArrayResources:
         return web.Response(status=204)
 
     async def _establish_unit_attention(self, request: web.Request) -> web.Response:
-        code, host = await read_text(request), request.query.get("host")
+        code = await read_text(request)
+        host = request.query.get("host")
         self._testbed.establish_unit_attention(code, self._find_lun(request), host)
         return web.Response(status=204)
 
@@ -227,12 +231,14 @@ class ArrayResources:
         return _reply({"lun": lun, "urls": urls}, status=201)
 
     async def _read_blocks(self, request: web.Request) -> web.Response:
-        lun, lba = int(request.match_info["lun"]), int(request.match_info["lba"])
+        lun = int(request.match_info["lun"])
+        lba = int(request.match_info["lba"])
         blocks = _parse_number(request.query.get("blocks", "1"), "blocks")
         return web.Response(body=await self._testbed.read_blocks(lun, lba, blocks))
 
     async def _write_blocks(self, request: web.Request) -> web.Response:
-        lun, lba = int(request.match_info["lun"]), int(request.match_info["lba"])
+        lun = int(request.match_info["lun"])
+        lba = int(request.match_info["lba"])
         await self._testbed.write_blocks(lun, lba, await request.read())
         return web.Response(status=204)
 
@@ -241,7 +247,9 @@ class ArrayResources:
         return web.Response(status=204)
 
     async def _change_port(self, request: web.Request) -> web.Response:
-        port, setting, value = int(request.match_info["port"]), request.match_info["setting"], await read_text(request)
+        port = int(request.match_info["port"])
+        setting = request.match_info["setting"]
+        value = await read_text(request)
         if setting == "alua":
             self._testbed.set_alua(port, value)
         elif setting == "redirect":

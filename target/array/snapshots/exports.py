@@ -37,9 +37,14 @@ class BasicVolume:
     """``volume`` without its optional interfaces. An export must not replace the key that it shares with its volume."""
 
     def __init__(self, volume: Volume) -> None:
-        self.size_bytes, self.block_length = volume.size_bytes, volume.block_length
-        self.read, self.write, self.flush = volume.read, volume.write, volume.flush
-        self.unmap, self.block_status, self.close = volume.unmap, volume.block_status, volume.close
+        self.size_bytes = volume.size_bytes
+        self.block_length = volume.block_length
+        self.read = volume.read
+        self.write = volume.write
+        self.flush = volume.flush
+        self.unmap = volume.unmap
+        self.block_status = volume.block_status
+        self.close = volume.close
 
 
 class ExportedVolume:
@@ -51,7 +56,8 @@ class ExportedVolume:
     def __init__(
         self, record: SnapshotRecord, block_length: int, snapshots: VolumeSnapshots, overlay: ExportOverlay | None
     ) -> None:
-        self.size_bytes, self.block_length = record.size_bytes, block_length
+        self.size_bytes = record.size_bytes
+        self.block_length = block_length
         self._number = record.number
         self._snapshots = snapshots
         self._overlay = overlay
@@ -86,7 +92,8 @@ class ExportedVolume:
         else:
             extents = await self._overlay.block_status(offset_bytes, length_bytes)
         self._check_exported()
-        first, length = extents[0], extents[0].length_bytes // self.block_length * self.block_length
+        first = extents[0]
+        length = extents[0].length_bytes // self.block_length * self.block_length
         # An overlay's file can have smaller blocks than the volume.
         return [Extent(offset_bytes, length or self.block_length, first.is_mapped or not length)]
 
@@ -201,7 +208,8 @@ class SnapshotExports:
         """Delete the overlays with data in the file system of the side files of ``volume``. Their exports fail."""
         async with self._discard_lock:  # so that a second caller also returns only when the space is free
             for record in self.list_luns().values():
-                owner, needy = self._volumes.get(record.volume), self._volumes.get(volume)
+                owner = self._volumes.get(record.volume)
+                needy = self._volumes.get(volume)
                 if owner is None or needy is None or _get_device(owner) != _get_device(needy):
                     continue
                 overlays = owner.filter.chain.overlays
@@ -242,7 +250,8 @@ class SnapshotExports:
 
     def _list_servable(self) -> Iterator[tuple[_Source, SnapshotRecord]]:
         for lun, record in self.list_luns().items():
-            volume, export = self._volumes.get(record.volume), record.export
+            volume = self._volumes.get(record.volume)
+            export = record.export
             if volume is None or export is None or self._volume_units.get(volume.config.lun) is not volume.unit:
                 continue
             if lun in self._volume_units:  # the configuration was edited while the array was stopped
@@ -251,7 +260,8 @@ class SnapshotExports:
                 yield _Source(export, volume.filter.chain), record
 
     def _serve(self, source: _Source, record: SnapshotRecord) -> None:
-        (export, snapshots), origin = source, self._volumes[record.volume]
+        export, snapshots = source
+        origin = self._volumes[record.volume]
         volume = ExportedVolume(record, origin.filter.block_length, snapshots, snapshots.overlays.get(record.number))
         self._served[source] = volume
         self._server.private_luns[export.lun] = export.host

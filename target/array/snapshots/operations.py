@@ -38,7 +38,8 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
 
     With ``may_be_deleted``, a deleted snapshot whose space is not free yet is found too.
     """
-    volumes, site = find_volumes(array, name), array.config.site_name
+    volumes = find_volumes(array, name)
+    site = array.config.site_name
     known = [each for each in array.snapshots.list_records() if each.volume in volumes or each.scope == name]
     records = [each for each in known if each.name == snapshot]
     records = [each for each in records if not each.state.is_deleted] or (records if may_be_deleted else [])

@@ -63,7 +63,8 @@ class RestoredPairs:
         self.to_resync = [each for each in self.controls if each.replica.state is not PairState.PSUS]
         deadline = clock() + SETTLE_SECONDS
         while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
-            replica, problem = control.replica, ""
+            replica = control.replica
+            problem = ""
             if not any(each.replica.state is PairState.COPY for each in self.controls):
                 _check_usable(replica, can_swap=self._is_whole_group)
                 verb = PairVerb.SPLIT if replica.role is PairRole.P_VOL else PairVerb.SWAP_RESYNC
@@ -134,7 +135,8 @@ class RestoredPairs:
                     continue
             except (PairRefused, VolumeError) as error:
                 if not (isinstance(error, PairRefused) and error.refusal in _TRANSIENT_REFUSALS):
-                    name, sites = due[0].replica.identity.name, due[0].replica.sites
+                    name = due[0].replica.identity.name
+                    sites = due[0].replica.sites
                     reason = error.describe(sites) if isinstance(error, PairRefused) else error
                     log.warning("pair %s: resync after the restore refused: %s; see pairvol health", name, reason)
                     return
@@ -155,7 +157,9 @@ class RestoredPairs:
     def check_peer_usable(self) -> None:
         """Raise UserError unless the peer's replicas can replace the half-restored ones now."""
         for replica in (each.replica for each in self.paired):
-            name, peer, record = replica.identity.name, replica.identity.peer_serial, replica.record
+            name = replica.identity.name
+            peer = replica.identity.peer_serial
+            record = replica.record
             if not replica.is_connected:
                 raise UserError(f"pair {name}: {replica.sites.peer} is not connected", fix="see pairvol health")
             if not record.is_complete(peer) or peer in (*record.rolled_back, *record.disk_failed):
@@ -171,9 +175,11 @@ class RestoredPairs:
         """
         is_whole = self._is_whole_group and self.paired == self.controls
         for control in self.paired:
-            replica, deadline = control.replica, control.replica.peer.clock() + SETTLE_SECONDS
+            replica = control.replica
+            deadline = control.replica.peer.clock() + SETTLE_SECONDS
             while replica.is_rolled_back and replica.is_connected:
-                is_p_vol, epoch = replica.role is PairRole.P_VOL, replica.record.committed.epoch
+                is_p_vol = replica.role is PairRole.P_VOL
+                epoch = replica.record.committed.epoch
                 moves = is_p_vol and is_whole and replica.identity.is_active_active
                 request = PairRequest(
                     PairVerb.SWAP_RECOVER if moves else PairVerb.RECOVER,
@@ -218,7 +224,9 @@ def _is_split_p_vol(replica: Replica) -> bool:
 
 def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     """Raise UserError unless ``replica`` accepts writes that the peer lacks, or will after a swap or a split."""
-    name, peer, case = replica.identity.name, replica.sites.peer, classify_access(replica)
+    name = replica.identity.name
+    peer = replica.sites.peer
+    case = classify_access(replica)
     if replica.state is PairState.COPY:
         return
     is_swappable = replica.state is PairState.PAIR or (replica.is_armed and replica.can_verify)

@@ -121,7 +121,8 @@ class Restores:
     def _start_task(self, restore: Restore, work: Callable[[Restore, RestoredPairs], Awaitable[None]]) -> None:
         for volume in restore.volumes:
             self._volumes.require(volume)
-        number, pairs = restore.records[0].number, self.find_pairs(restore.volumes)
+        number = restore.records[0].number
+        pairs = self.find_pairs(restore.volumes)
         self.running[number] = restore
         restore.task = asyncio.create_task(self._run(restore, pairs, work))
         restore.task.add_done_callback(partial(self._on_ended, restore))
@@ -197,7 +198,8 @@ class Restores:
 
     def check_snapshot(self, records: Sequence[SnapshotRecord]) -> None:
         """Raise UserError if the state of a snapshot or of its volumes rules out a restore."""
-        names, volumes = f"{records[0].scope} {records[0].name}", [record.volume for record in records]
+        names = f"{records[0].scope} {records[0].name}"
+        volumes = [record.volume for record in records]
         if records[0].kind is SnapshotKind.RECOVERY_POINT:
             raise UserError(f"{records[0].name} is a recovery point", fix=f"run pairvol backup promote {names}")
         if records[0].kind.is_temporary:
@@ -228,7 +230,8 @@ class Restores:
         self, restore: Restore, pairs: RestoredPairs, work: Callable[[Restore, RestoredPairs], Awaitable[None]]
     ) -> None:
         """Run ``work``. If this is cancelled, the LUs stay not ready, because the state may be being saved."""
-        first, units = restore.records[0], [self._volumes[volume].unit for volume in restore.volumes]
+        first = restore.records[0]
+        units = [self._volumes[volume].unit for volume in restore.volumes]
         try:
             await work(restore, pairs)
         except (UserError, VolumeError) as error:
@@ -305,7 +308,8 @@ class Restores:
             restore.check_wanted()
             await pairs.mark_changes(lambda name: snapshots.get_snapshots(name).list_changes(number))
 
-        snapshots, number = self._snapshots, restore.records[0].number
+        snapshots = self._snapshots
+        number = restore.records[0].number
         await pairs.suspend(asyncio.sleep, asyncio.get_running_loop().time)
         async with pairs.locked():
             volumes = [self._volumes.require(name) for name in restore.volumes]
@@ -328,7 +332,8 @@ class Restores:
             restore.done_bytes += length_bytes
             restore.check_wanted()
 
-        snapshots, number = self._snapshots, restore.records[0].number
+        snapshots = self._snapshots
+        number = restore.records[0].number
         changes = [await snapshots.get_snapshots(volume).list_changes(number) for volume in restore.volumes]
         restore.total_bytes = sum(length for ranges in changes for _, length in ranges)
         await snapshots.write_back(number, on_progress)

@@ -59,7 +59,8 @@ def _run(args: argparse.Namespace) -> int:
     values = asyncio.run(_read_iscsi(args, notes) if "://" in args.disk else _read_device(args.disk, notes))
     profile = read_table(DeviceProfile, values | {"keep_identifiers": args.keep_identifiers}, Origin(args.disk))
     if not args.keep_identifiers:
-        original, profile = profile, anonymize(profile)
+        original = profile
+        profile = anonymize(profile)
         if omitted := sorted(_name_pages(original) - _name_pages(profile)):
             notes.append(f"Omitted without --keep-identifiers: {', '.join(omitted)}.")
     print(format_device_profile(profile, notes))
@@ -132,7 +133,8 @@ async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
             f"capture {args.disk}: needs a target and a LUN up to {MAX_LUN}",
             fix=await _advise_on_url(url.address, offer),
         )
-    values, results = Document(), []
+    values = Document()
+    results = []
     for digests in ("None,CRC32C", "CRC32C,None"):
         parameters = replace(offer, header_digest=digests, data_digest=digests)
         session = await _log_in(url.address, parameters)

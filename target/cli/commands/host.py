@@ -113,7 +113,8 @@ def _build_add_request(args: argparse.Namespace) -> HostAddRequest:
 
 
 def _read_account(args: argparse.Namespace, kind: str) -> Account | None:
-    user, file = getattr(args, f"host_{kind}_user"), getattr(args, f"host_{kind}_file")
+    user = getattr(args, f"host_{kind}_user")
+    file = getattr(args, f"host_{kind}_file")
     if user is not None and file is None:
         raise UserError(
             f"--{kind}-user requires --{kind}-secret-file",
@@ -260,7 +261,8 @@ def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _format_removed(result: HostRemoveResult) -> str:
-    name, volumes = result.name, ", ".join(result.volumes)
+    name = result.name
+    volumes = ", ".join(result.volumes)
     if result.sites:
         text = f"host {name}: {volumes + ' ' if volumes else ''}removed at {' and '.join(result.sites)}"
     else:

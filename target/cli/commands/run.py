@@ -53,7 +53,9 @@ _ANY_PORT = "127.0.0.1:0"
 _MARK = "="
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _VIOLATED = 3
-_NOT_EXECUTABLE, _NOT_FOUND = 126, 127  # the exit statuses of a shell
+# the exit statuses of a shell
+_NOT_EXECUTABLE = 126
+_NOT_FOUND = 127
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -87,7 +89,8 @@ def _run(options: argparse.Namespace) -> int:
         raise UserError("--quorum needs two sites, between which the disk decides", fix="add --two-sites")
     options.fault_control = options.fault_control or _ANY_PORT
     if not (options.config or options.two_sites):
-        options.portal, options.volume = options.portal or [_ANY_PORT], options.volume or ["64MiB"]
+        options.portal = options.portal or [_ANY_PORT]
+        options.volume = options.volume or ["64MiB"]
     configure_logging(options.log_level)
     if options.log_level == "error":
         _show_profile_warnings()
@@ -206,7 +209,8 @@ class _Child:
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
         # WNOWAIT keeps the process ID reserved until no signal can be forwarded to it any more.
         await asyncio.to_thread(os.waitid, os.P_PID, self._pid, os.WEXITED | os.WNOWAIT)
-        pid, self._pid = self._pid, None
+        pid = self._pid
+        self._pid = None
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])  # noqa: ASYNC222 - the process has exited
         return status if status >= 0 else 128 - status
 

@@ -133,7 +133,8 @@ def _format_settings(result: JsonObject) -> Iterator[str]:
 
 
 def _format_headline(result: JsonObject) -> str:
-    site, peer = result["site"], result["peer_site"]
+    site = result["site"]
+    peer = result["peer_site"]
     if result.get("status") == "pending":
         return f"Site {site} is set up, but has not joined yet: {result['reason']}."
     if result.get("status") == "joined":

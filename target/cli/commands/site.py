@@ -58,7 +58,8 @@ locked out, and the new one receives its identity, volumes, hosts and witness. W
 
 
 def _format_replace(result: SiteReplaceResult) -> str:
-    site, survivor = result.site, result.survivor
+    site = result.site
+    survivor = result.survivor
     if result.status == "rebuilding":
         return (
             f"{site} has been replaced, and {survivor} is copying the volumes to it; follow with pairvol status --watch"

@@ -232,7 +232,8 @@ def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _format_grown(result: VolumeGrowResult) -> str:
-    size, old_size = format_bytes(result.size_bytes), format_bytes(result.old_size_bytes)
+    size = format_bytes(result.size_bytes)
+    old_size = format_bytes(result.old_size_bytes)
     change = f"has grown from {old_size} to {size}" if result.is_changed else f"already has {size}"
     later = f"; {result.absent_site} follows when it connects, and needs the space" if result.absent_site else ""
     return "\n".join(

@@ -16,7 +16,9 @@ _ADDRESS_LISTS = (0x84, 0x85)  # Software Interface Identification, Management N
 _KNOWN_VPD_PAGES = {*VpdPage, *_ADDRESS_LISTS, ATA_INFORMATION, 0x87, 0x8A, 0x8D, 0x90, 0x91, 0x92, *range(0xB3, 0xBA)}
 """The pages that have no identifiers, or have them in places that this module knows."""
 _KNOWN_MODE_PAGES = {*range(0x01, 0x0D), 0x18, 0x19, 0x1A, 0x1C, 0x011A, 0x011C, 0x021C, *range(0x010A, 0x090A, 0x100)}
-_EUI_64, _LOGICAL_UNIT_GROUP, _UUID = 2, 6, 10
+_EUI_64 = 2
+_LOGICAL_UNIT_GROUP = 6
+_UUID = 10
 _NUMBERS = (DesignatorType.RELATIVE_TARGET_PORT, DesignatorType.TARGET_PORT_GROUP, _LOGICAL_UNIT_GROUP)
 _PUNCTUATION = b"\0 -:._,"
 _IDENTIFY = slice(56, 568)
@@ -57,7 +59,9 @@ class _Replacer:
     """A source of new identifiers. Equal identifiers get equal replacements, so that the pages stay consistent."""
 
     def __init__(self, seed: str, serial: bytes, product: bytes) -> None:
-        self._seed, self._serial, self._product = seed, serial, product
+        self._seed = seed
+        self._serial = serial
+        self._product = product
         self._numbers: dict[bytes, int] = {}
 
     def page(self, code: int, body: bytes) -> bytes:
@@ -130,6 +134,9 @@ class _Replacer:
         data[20:40] = self.text(bytes(data[20:40]))  # the serial number
         if any(data[216:224]):
             data[216:224] = self._binary(bytes(data[216:224]), "fffff0ff")  # the world wide name
-        data[224:232], data[258:320], data[352:412] = bytes(8), bytes(62), bytes(60)  # its extension, vendor, medium
+        # its extension, vendor, medium
+        data[224:232] = bytes(8)
+        data[258:320] = bytes(62)
+        data[352:412] = bytes(60)
         data[511] = -sum(data[:511]) & 0xFF
         return bytes(data)

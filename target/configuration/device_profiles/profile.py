@@ -21,7 +21,8 @@ from target.scsi.unit.features import ListedCommand
 MODE_HEADER_BYTES = 8
 _MIN_MODE_PAGE_BYTES: Mapping[int, int] = {ModePage.CACHING: 3, ModePage.CONTROL: 6}
 _NO_PAGES: Mapping[int, bytes] = MappingProxyType({})
-_CTDP, _SERVACTV = 0x02, 0x01
+_CTDP = 0x02
+_SERVACTV = 0x01
 
 
 class ModeData(FrozenStruct, frozen=True):

@@ -24,7 +24,8 @@ from target.scsi.unit.limits import BlockLimits
 
 def format_device_profile(profile: DeviceProfile, notes: list[str]) -> str:
     """Return the file for a captured ``profile``, with each of the ``notes`` as a comment at its top."""
-    inquiry, fields = profile.inquiry, profile.volume_fields
+    inquiry = profile.inquiry
+    fields = profile.volume_fields
     names = f"vendor {_quote(inquiry[8:16])}, product {_quote(inquiry[16:32])}, revision {_quote(inquiry[32:36])}"
     blocks = f"blocks of {fields['block_length']} bytes, physical blocks of {fields['physical_block_length']}"
     replies = {
@@ -66,7 +67,8 @@ def _dump_vpd_page(code: int, body: bytes) -> Iterator[str]:
             yield from _dump(each, f"  {_name(Association, each[1] >> 4 & 3).lower()}: {kind} {value}")
     elif code == VpdPage.BLOCK_LIMITS:
         for field, value in zip(BLOCK_LIMITS.subcons, astuple(BlockLimits.decode(body)), strict=True):
-            data, body = body[: field.sizeof()], body[field.sizeof() :]
+            data = body[: field.sizeof()]
+            body = body[field.sizeof() :]
             if data:
                 yield f"{data.hex(' '):23}  # {field.name.replace('_', ' ')}: {value}"
         yield from _dump(body)

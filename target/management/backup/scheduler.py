@@ -133,7 +133,10 @@ class _Job(ABC, Generic[_ScheduleT]):
     kind: ScheduleKind
 
     def __init__(self, array: Array, tasks: RunningTasks, name: str, schedule: _ScheduleT) -> None:
-        self._array, self._tasks, self.name, self.schedule = array, tasks, name, schedule
+        self._array = array
+        self._tasks = tasks
+        self.name = name
+        self.schedule = schedule
         self._status = ScheduleStatus(self.kind, name, schedule.every_seconds, time.time(), is_active=False)
         self._attempt: asyncio.Task[None] | None = None
         self._error: UserError | None = None
@@ -149,7 +152,9 @@ class _Job(ABC, Generic[_ScheduleT]):
         if (is_active := self._is_active(members)) != self._status.is_active:
             self.cancel()  # a resync must not find the snapshot of a transfer
             self._status = replace(self._status, is_active=is_active)
-            self._done_period, self._paused_until, self._error = None, 0.0, None
+            self._done_period = None
+            self._paused_until = 0.0
+            self._error = None
         has_finding = self._error is not None or self._status.damaged_point  # only another attempt can clear it
         is_wanted = not is_active or has_finding or self._done_period != self._find_period(time.time())
         if is_wanted and time.monotonic() >= self._paused_until and not self._is_running:
@@ -192,7 +197,8 @@ class _Job(ABC, Generic[_ScheduleT]):
         return self._attempt
 
     async def _run(self) -> None:
-        period, every_seconds = self._find_period(time.time()), self.schedule.every_seconds
+        period = self._find_period(time.time())
+        every_seconds = self.schedule.every_seconds
         try:
             await self._work()
         except Exception as error:  # a bug must not end the schedule
@@ -201,7 +207,8 @@ class _Job(ABC, Generic[_ScheduleT]):
         else:
             if self._error is not None:
                 log.info("%s schedule of %s: failing -> working", self.kind, self.name)
-            self._error, self._done_period = None, period
+            self._error = None
+            self._done_period = period
             self._pause_seconds = 0 if self._status.is_active else min(REFRESH_SECONDS, every_seconds / 4)
             if self._status.damaged_point:
                 self._pause_seconds = min(MAX_RETRY_SECONDS, every_seconds / 4)
@@ -227,7 +234,8 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         self._list_snapshots = list_snapshots
 
     async def _work(self) -> None:
-        array, peer_times = self._array, await self._list_peer_times()
+        array = self._array
+        peer_times = await self._list_peer_times()
         await self._expire(peer_times)  # first, because the new snapshot may need the space
         if self._is_due():
             members = list_members(array, self.name)
@@ -256,7 +264,8 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
 
         Nothing is deleted while a conflict concerns the schedule, or after the schedule has changed.
         """
-        snapshots, times = self._array.snapshots, list[float]()
+        snapshots = self._array.snapshots
+        times: list[float] = []
         for records in reversed(snapshots.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])):
             successors = len(times) + sum(each > records[0].created_at for each in peer_times)
             is_valid = all(each.is_usable for each in records)
@@ -290,7 +299,8 @@ class BackupJob(_Job[BackupSchedule]):
 
     @property
     def status(self) -> ScheduleStatus:
-        status, copier = super().status, self._copier
+        status = super().status
+        copier = self._copier
         return replace(status, done_bytes=copier.done_bytes, total_bytes=copier.total_bytes) if copier else status
 
     async def run_now(self, overridden: VaultPosition | None) -> RecoveryPoint:
@@ -306,14 +316,16 @@ class BackupJob(_Job[BackupSchedule]):
             await asyncio.wait([attempt := self._attempt])
             if attempt.cancelled():
                 raise interrupted
-        self._is_requested, self._newest = True, None
+        self._is_requested = True
+        self._newest = None
         await asyncio.wait([self._start()])
         if self._newest is None:
             raise self._error or interrupted
         return self._newest
 
     async def _work(self) -> None:
-        is_requested, self._is_requested = self._is_requested, False
+        is_requested = self._is_requested
+        self._is_requested = False
         with VaultClient(VaultToken.decode(self.schedule.token), self.schedule.vault) as vault:
             inventory = await vault.call(LIST, ListRequest(self.name))
             ages = [inventory.now - each.created_at for each in inventory.points if not each.problem]
@@ -334,7 +346,9 @@ class BackupJob(_Job[BackupSchedule]):
         Set ``_is_displaced`` if the peer has sent while this site was the primary, so the newest point may be stale.
         """
         if not self._status.is_active:
-            self._accepted, self.disputed, self._is_displaced = None, None, False
+            self._accepted = None
+            self.disputed = None
+            self._is_displaced = False
             return
         peer = self._array.config.peer_site_name
         position = inventory.last_site, inventory.points[-1].id if inventory.points else ""
@@ -347,10 +361,13 @@ class BackupJob(_Job[BackupSchedule]):
                 )
             log.info("backup %s: continuing after %s", self.name, peer)
             self._is_displaced = self._accepted is not None
-        self._accepted, self.disputed = position, None
+        self._accepted = position
+        self.disputed = None
 
     async def _transfer(self, vault: VaultClient) -> None:
-        array, schedule, started_at = self._array, self.schedule, time.time()
+        array = self._array
+        schedule = self.schedule
+        started_at = time.time()
         for volume in list_members(array, self.name):
             await volume.check_responds()
         await self._check_succession(await vault.call(LIST, ListRequest(self.name)))  # again, after the wait for a slot
@@ -417,7 +434,8 @@ class Scheduler:
 
     def update(self) -> tuple[ScheduleStatus, ...]:
         """Make the jobs match the catalog, start those that are due, and publish and return their states."""
-        array, catalog = self._array, self._catalog.version.catalog
+        array = self._array
+        catalog = self._catalog.version.catalog
         for name in self.backups.keys() - catalog.backups.keys():
             for volume in find_served(array, name):
                 volume.filter.set_tracker(None)

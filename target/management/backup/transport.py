@@ -61,7 +61,8 @@ class _Connection:
     """A stream of frames. The methods raise OSError, EOFError, or ValueError for a malformed frame."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self.writer = reader, writer
+        self._reader = reader
+        self.writer = writer
         self._request_count = self._reply_count = 0
         self._reply_lock = asyncio.Lock()  # first in, first out
         self.is_aborted = False
@@ -105,7 +106,8 @@ class _Connection:
     async def call(self, request: object, kind: type[_T], on_bytes: Callable[[], None] | None = None) -> _T:
         """Send a request, and return its result. Raises the vault's UserError. Any other error aborts the stream."""
         self._write(request)  # without a wait, so that the keepalives are read while a slow link sends it
-        number, self._request_count = self._request_count, self._request_count + 1
+        number = self._request_count
+        self._request_count = self._request_count + 1
         try:
             async with self._reply_lock:
                 if number != self._reply_count:  # an earlier call has left its reply in the stream

@@ -43,7 +43,8 @@ class VaultService:
         self.settings = settings
         self._store = reloader.files
         self._started_at = time.time()
-        volumes, retention = _VaultVolumes(array, reloader), parse_retention(settings.keep, "keep")
+        volumes = _VaultVolumes(array, reloader)
+        retention = parse_retention(settings.keep, "keep")
         self.vault = Vault(
             array.config.site_name, array.snapshots, volumes, retention, time.time, lambda: secrets.token_hex(16)
         )
@@ -65,16 +66,19 @@ class VaultService:
     async def change(self, settings: VaultSettings) -> None:
         """Store and apply a new retention or secret."""
         await asyncio.to_thread(save_settings, self._store, settings)
-        self.settings, self.vault.retention = settings, parse_retention(settings.keep, "keep")
+        self.vault.retention = parse_retention(settings.keep, "keep")
+        self.settings = settings
         self._server.set_secret(settings.secret)
         for name in self.vault.list_points():
             await self.vault.expire(name)
 
     def list_statuses(self) -> Iterator[ScheduleStatus]:
         """Yield the state of each backup from which further recovery points are expected."""
-        stored, transfers = self.vault.list_points(), self.vault.list_transfers()
+        stored = self.vault.list_points()
+        transfers = self.vault.list_transfers()
         for name in sorted({*stored, *transfers}):
-            points, (first_interval, received_bytes) = stored.get(name, []), transfers.get(name, (0, 0))
+            points = stored.get(name, [])
+            first_interval, received_bytes = transfers.get(name, (0, 0))
             if every_seconds := points[-1][0][1].every_seconds if points else first_interval:
                 intact = (each.created_at for each in map(describe_point, reversed(points)) if not each.problem)
                 yield ScheduleStatus(

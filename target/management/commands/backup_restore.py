@@ -222,7 +222,8 @@ def _require_volume(context: Context, point: RecoveryPoint, shape: VolumeShape) 
         raise UserError(
             f"{_describe(point)} includes a volume {name}, but the present one is not in that group", fix=fix
         )
-    backup, config = context.catalog.version.catalog.backups.get(point.name), context.array.config
+    backup = context.catalog.version.catalog.backups.get(point.name)
+    config = context.array.config
     if volume.pair is None and backup is not None and backup.site != config.serial:
         raise UserError(f"{_describe(point)} belongs to another volume {name}, at {config.peer_site_name}", fix=fix)
     if present.size_bytes < shape.size_bytes or present.block != shape.block or volume.config.write_protected:
@@ -236,8 +237,10 @@ async def _restore_in_place(
 ) -> BackupRestoreResult:
     if request.directory is not None:
         raise UserError("--directory applies only to new volumes", fix="add --as NAME, or omit the option")
-    array, volumes = context.array, {each.name: _require_volume(context, point, each) for each in point.volumes}
-    names, label = [each.name for each in volumes.values()], DOWNLOADED_PREFIX + point.point
+    array = context.array
+    volumes = {each.name: _require_volume(context, point, each) for each in point.volumes}
+    names = [each.name for each in volumes.values()]
+    label = DOWNLOADED_PREFIX + point.point
     for name in names:
         if any(each.name == label and not each.state.is_deleted for each in array.snapshots.list_records(volume=name)):
             raise UserError(
@@ -263,7 +266,9 @@ async def _download_snapshot(
     context: Context, vault: VaultAccess, point: RecoveryPoint, volumes: Mapping[str, ServedVolume], label: str
 ) -> int:
     """Return the number of the new snapshot ``label``, which has the data of ``point``. Hosts keep running."""
-    array, snapshots, names = context.array, context.array.snapshots, [each.name for each in volumes.values()]
+    array = context.array
+    snapshots = context.array.snapshots
+    names = [each.name for each in volumes.values()]
     sizes = {key: each.unit.volume.size_bytes for key, each in volumes.items()}
     async with temporary_snapshot(snapshots, names, point.name, partial(check_consistent, array, names)) as number:
         targets = {key: SnapshotImage(sizes[key], each.filter.chain, number) for key, each in volumes.items()}

@@ -112,7 +112,8 @@ class CatalogChange:
 
     def _find_busy_site(self, subjects: tuple[str, ...]) -> str:
         """Return a site that has not applied ``subjects`` yet, or "". Raises the errors of :meth:`commit`."""
-        shared, busy = self.context.catalog, ""
+        shared = self.context.catalog
+        busy = ""
         progress: list[PassResult | None] = [
             shared.progress if shared.progress.digest == shared.version.digest else None
         ]

@@ -54,7 +54,8 @@ async def reload(context: Context, request: Request) -> ReloadResult:
 
 
 async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
-    array, old = context.array, context.reloader.config
+    array = context.array
+    old = context.reloader.config
     new = replace(new, iqn=new.iqn or old.iqn, serial=new.serial or old.serial)
     removed = volume_changes(array.config, await keep_equivalent_paths(array.config, new)).removed
     losses = tuple(

@@ -92,9 +92,13 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
 @step("snapshot.export")
 async def _export(context: Context, request: ExportRequest) -> ExportResult:
     """Export a snapshot, unless it is exported already."""
-    array, records = context.array, _find_records(context, request)
-    exports, first, warnings = _choose_exports(context, request, records), records[0], []
-    host, is_writable = exports[first.volume].host, exports[first.volume].is_writable
+    array = context.array
+    records = _find_records(context, request)
+    exports = _choose_exports(context, request, records)
+    first = records[0]
+    warnings = []
+    host = exports[first.volume].host
+    is_writable = exports[first.volume].is_writable
     if first.export is None:
         known = array.server.lun_identities.list_known_luns(host)
         if reused := ", ".join(str(each.lun) for each in exports.values() if each.lun in known):
@@ -117,7 +121,9 @@ def _choose_exports(
     context: Context, request: ExportRequest, records: Sequence[SnapshotRecord]
 ) -> dict[str, SnapshotExport]:
     """Return the exports for ``request`` by volume name: the existing ones, or new ones. Raises UserError."""
-    array, first, host = context.array, records[0], _find_host(context, request.host)
+    array = context.array
+    first = records[0]
+    host = _find_host(context, request.host)
     is_read_only_host = (_find_rule(context, host).mask or NO_RULES).read_only
     quota_bytes = None if request.quota is None else max(REGION_BYTES, parse_size(request.quota, "--quota"))
     is_writable = request.writable if quota_bytes is None else True
@@ -150,7 +156,8 @@ def _choose_exports(
 
 def _find_host(context: Context, text: str) -> str:
     """Return the initiator name for ``text``, which may be the part of a known host's name after the colon."""
-    name, reserved = normalise_name(text[:1024]), {ADMIN_INITIATOR_NAME, NOBODY}
+    name = normalise_name(text[:1024])
+    reserved = {ADMIN_INITIATOR_NAME, NOBODY}
     if name in reserved:
         raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
     if is_full_name(name):
@@ -174,7 +181,8 @@ def _find_rule(context: Context, host: str) -> AccessRule:
 
 def _find_live_volumes(context: Context, host: str, records: Sequence[SnapshotRecord]) -> dict[str, int]:
     """Return the LUNs, by name, of the volumes of a snapshot that ``host`` may see."""
-    luns, names = (_find_rule(context, host).mask or NO_RULES).luns, {each.source_volume for each in records}
+    luns = (_find_rule(context, host).mask or NO_RULES).luns
+    names = {each.source_volume for each in records}
     volumes = (each for each in context.array.config.volumes if each.name in names)
     return {each.name: each.lun for each in volumes if luns is None or each.lun in luns}
 
@@ -186,7 +194,8 @@ async def _plan_unexport(context: Context, request: SnapshotRequest) -> Plan:
     The array cannot see whether a host that stays logged in has deleted the disk. It takes the export to be in use only
     if that host has also written to it, as a mount does.
     """
-    array, plan = context.array, Plan()
+    array = context.array
+    plan = Plan()
     for record in _find_records(context, request, prefers_exported=True):
         if (current := record.export) is None:
             continue

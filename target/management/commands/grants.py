@@ -36,7 +36,8 @@ from target.network.certificates import is_self_signed, list_expiry_dates
 @handles(GRANT_LIST)
 async def list_grants(context: Context, request: Request) -> GrantListResult:
     """Return the grants of both sites. One that is equal at both has one entry."""
-    found, missing_site = {context.site: await context.run(read_grants, request)}, None
+    found = {context.site: await context.run(read_grants, request)}
+    missing_site = None
     if context.array.peer is not None:
         try:
             found[context.peer.site] = await context.peer.run(read_grants, request)
@@ -53,14 +54,16 @@ async def list_grants(context: Context, request: Request) -> GrantListResult:
 @step("grants.read", is_read_only=True)
 async def read_grants(context: Context, request: Request) -> list[Grant]:
     """Return the grants of this array, without ``sites``."""
-    link, tokens = await _list_link_certificates(context), await _list_tokens(context)
+    link = await _list_link_certificates(context)
+    tokens = await _list_tokens(context)
     services = *_list_witness_credentials(context), *_list_vault_tokens(context)
     return [*tokens, *link, *_list_api_tokens(context), *_list_accounts(context), *services, *_list_exports(context)]
 
 
 async def _list_tokens(context: Context) -> list[Grant]:
     """Return the tokens that a machine could use now."""
-    config, peer = context.array.config, context.array.peer
+    config = context.array.config
+    peer = context.array.peer
     if config.state_dir is None:
         return []
     record = await asyncio.to_thread(SiteDirectory(Path(config.state_dir)).load_joins)
@@ -76,7 +79,8 @@ async def _list_tokens(context: Context) -> list[Grant]:
 
 async def _list_link_certificates(context: Context) -> list[Grant]:
     """Return this array's certificate, and those that it accepts: the peer's, or that of a CA."""
-    peer, config = context.array.peer, context.array.config
+    peer = context.array.peer
+    config = context.array.config
     if peer is None or (tls := peer.link.tls) is None:
         return []
     is_direct = await asyncio.to_thread(is_self_signed, tls.certificate)
@@ -127,7 +131,8 @@ def _list_witness_credentials(context: Context) -> Iterator[Grant]:
     details += [
         (label, date.timestamp()) for label, date in list_expiry_dates(context.array.remote.witness.certificates)
     ]
-    rotate, revoke = "pairvol witness set TOKEN", "pairvol witness remove"
+    rotate = "pairvol witness set TOKEN"
+    revoke = "pairvol witness remove"
     for detail, expires_at in details or [("no credentials", None)]:
         yield Grant(GrantKind.WITNESS, witness.urls[0], detail, rotate, revoke, expires_at)
 
@@ -137,10 +142,12 @@ def _list_vault_tokens(context: Context) -> Iterator[Grant]:
     if context.array.config.state_dir is None:
         return
     if (service := context.scheduler.vault_service) is not None:
-        address, detail = str(service.settings.token.address), "token that adds and reads recovery points"
+        address = str(service.settings.token.address)
+        detail = "token that adds and reads recovery points"
         yield Grant(GrantKind.VAULT, address, detail, "pairvol backup vault --rotate")
     for name, backup in context.catalog.version.catalog.backups.items():
-        rotate, revoke = f"pairvol backup add {name} TOKEN", f"pairvol backup remove {name}"
+        rotate = f"pairvol backup add {name} TOKEN"
+        revoke = f"pairvol backup remove {name}"
         yield Grant(GrantKind.BACKUP, name, f"token of vault {backup.vault}", rotate, revoke)
 
 
@@ -149,7 +156,8 @@ def _list_exports(context: Context) -> Iterator[Grant]:
     site = f" --site {config.site or config.serial}" if config.remote_copy is not None else ""
     for record in context.array.snapshots.list_records():
         if (export := record.export) is not None:
-            name, access = f"{record.scope} {record.name}", "writable" if export.is_writable else "read-only"
+            name = f"{record.scope} {record.name}"
+            access = "writable" if export.is_writable else "read-only"
             yield Grant(
                 GrantKind.EXPORT, name, f"{access}, to {export.host}", revoke=f"pairvol snapshot unexport {name}{site}"
             )

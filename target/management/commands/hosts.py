@@ -98,7 +98,9 @@ def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
 
 @step("host.inspect", is_read_only=True)
 async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
-    config, units, logged_in = context.reloader.config, context.array.units, tuple(sorted(list_sessions(context)))
+    config = context.reloader.config
+    units = context.array.units
+    logged_in = tuple(sorted(list_sessions(context)))
     if any(rule.origin.source.startswith("--access") for rule in config.access):
         raise UserError(
             "the array's --access options replace all other rules", fix="move them to its configuration file"
@@ -116,23 +118,27 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
 @step("host.check", is_read_only=True)
 async def list_losses(context: Context, request: _HostRequest) -> Plan:
     """Return what the initiator would lose at this site with the given settings, or without a rule."""
-    name, texts = request.name, list[str]()
-    for connection in list_sessions(context).get(name, ()):
-        if cause := _find_disturbance(context, request, connection):
-            texts.append(f"{name}, which is logged in at {context.site}, {cause}")
+    name = request.name
+    causes = (_find_disturbance(context, request, connection) for connection in list_sessions(context).get(name, ()))
+    texts = [f"{name}, which is logged in at {context.site}, {cause}" for cause in causes if cause]
     catalog = context.catalog.version.catalog
     granted = catalog.list_host_volumes(catalog.hosts.get(name, Host()), context.array.config.serial)
-    for volume in (SiteVolume(context.array, context.reloader, each) for each in granted):
-        if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts():
-            texts.append(f"{name} loses volume {volume.name}, on which it keeps a reservation or registration")
-    for record in context.array.snapshots.list_records() if request.host is None else ():
-        if record.export is not None and record.export.host == name:
-            texts.append(f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}")
+    texts += [
+        f"{name} loses volume {volume.name}, on which it keeps a reservation or registration"
+        for volume in (SiteVolume(context.array, context.reloader, each) for each in granted)
+        if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts()
+    ]
+    texts += [
+        f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}"
+        for record in context.array.snapshots.list_records()
+        if request.host is None and record.export is not None and record.export.host == name
+    ]
     return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, text) for text in texts))
 
 
 def _find_disturbance(context: Context, request: _HostRequest, connection: PortalConnection) -> str:
-    host, mask = request.host, connection.mask
+    host = request.host
+    mask = connection.mask
     if host is None:
         return "is disconnected"
     if request.has_new_account:
@@ -152,10 +158,13 @@ async def _inspect(change: CatalogChange, name: str) -> list[_SiteFacts]:
 
 async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: str, host: Host | None) -> Plan:
     """Return the plan for giving the initiator ``name`` the settings ``host``, or for removing it."""
-    catalog, plan, before = change.catalog, Plan(), change.catalog.hosts.get(name)
+    catalog = change.catalog
+    plan = Plan()
+    before = change.catalog.hosts.get(name)
     if host == before:
         return plan
-    old, public = before or Host(), host and replace(host, chap=None, mutual=None)
+    old = before or Host()
+    public = host and replace(host, chap=None, mutual=None)
     has_new_account = bool(host and host.chap and (host.chap, host.mutual) != (old.chap, old.mutual))
     for site, facts in zip(change.sites, sites, strict=True):
         volumes = () if host is None else tuple(catalog.list_host_volumes(host, facts.serial))
@@ -245,7 +254,8 @@ def _select_volumes(
 
 def _merge_settings(context: Context, before: Host | None, name: str, request: HostAddRequest) -> Host:
     """Return the existing host, or a new one, with the options of ``request``. Raises UserError."""
-    host, config = before or Host(), context.array.config
+    host = before or Host()
+    config = context.array.config
     uses_chap = (before is None or bool(host.chap or request.chap_account)) if request.chap is None else request.chap
     is_mutual = (
         bool(request.mutual_account or (uses_chap and host.mutual)) if request.mutual is None else request.mutual
@@ -277,7 +287,8 @@ def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, 
     """Return a rule for each other initiator that is logged in to a site without rules, which admits everyone."""
     open_sites = [site for site in sites if not site.rule_count]
     everything = frozenset(VolumeMapping(site.serial, volume) for site in open_sites for volume in site.volumes)
-    hosts, plan = {}, Plan()
+    hosts = {}
+    plan = Plan()
     for other in sorted({each for site in open_sites for each in site.logged_in} - {name}):
         try:
             hosts[_check_new_name(other)] = Host(everything)
@@ -325,7 +336,8 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
     """Create or extend a host, and return what it needs to log in."""
     name = _check_existing_name(context, request.name) if request.must_exist else _check_new_name(request.name)
     async with changing_catalog(context, needs_peer=False) as change:
-        sites, catalog = await _inspect(change, name), change.catalog
+        sites = await _inspect(change, name)
+        catalog = change.catalog
         if request.must_exist and name not in catalog.hosts:
             raise _explain_unknown_host(name, catalog.hosts)
         before = catalog.hosts.get(name)
@@ -365,9 +377,12 @@ async def set_host(context: Context, request: HostAddRequest) -> HostAddResult:
 @handles(HOST_REMOVE)
 async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemoveResult:
     """Remove a host, or take some volumes from it."""
-    name, config = _check_existing_name(context, request.name), context.reloader.config
+    name = _check_existing_name(context, request.name)
+    config = context.reloader.config
     async with changing_catalog(context, needs_peer=False) as change:
-        sites, before, host = await _inspect(change, name), change.catalog.hosts.get(name), None
+        sites = await _inspect(change, name)
+        before = change.catalog.hosts.get(name)
+        host = None
         if before is None and any(normalise_name(rule.initiator) == name for rule in config.access):
             raise UserError(
                 f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairvol config reload"
@@ -391,7 +406,8 @@ async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemov
 @step("host.list", is_read_only=True)
 async def list_rules(context: Context, request: Request) -> SiteHosts:
     """Return this site's access rules, each with the number of its sessions."""
-    config, portal = context.reloader.config, context.array.portal
+    config = context.reloader.config
+    portal = context.array.portal
     matched = (
         portal.access.find_rule(name, connection.host)
         for name, connections in list_sessions(context).items()

@@ -74,7 +74,8 @@ class _CertificatesRequest(Request, frozen=True):
 
 def require_link(context: Context) -> tuple[Peer, RemoteCopyConfig]:
     """Return the array's peer and the settings of the link. Raises UserError if there is none."""
-    peer, config = require_second_site(context.array), context.array.config.remote_copy
+    peer = require_second_site(context.array)
+    config = context.array.config.remote_copy
     assert config is not None
     return peer, config
 
@@ -116,7 +117,8 @@ async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
 @handles(LINK_MOVE)
 async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
     """Change the link address of a site at both arrays or, if the link is down, at this one."""
-    (peer, _), is_here = require_link(context), request.name is None or is_this_site(context, request.name)
+    peer, _ = require_link(context)
+    is_here = request.name is None or is_this_site(context, request.name)
     require_setup(context)
     other = context.array.config.peer_site_name
     site = context.site if is_here else other
@@ -145,8 +147,10 @@ async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
 
 def is_this_site(context: Context, name: str) -> bool:
     """Return True if ``name`` is this site's name or serial number, and False if the peer's. Raises UserError."""
-    config, (_, link) = context.array.config, require_link(context)
-    own, other = config.site or config.serial, link.peer_site or link.peer_serial
+    config = context.array.config
+    _, link = require_link(context)
+    own = config.site or config.serial
+    other = link.peer_site or link.peer_serial
     if name not in (own, other, config.serial, link.peer_serial):
         raise UserError(f"there is no site {name[:80]!r}; the sites are {own} and {other}", fix="give one of them")
     return name in (own, config.serial)
@@ -154,7 +158,8 @@ def is_this_site(context: Context, name: str) -> bool:
 
 def _parse_new_address(context: Context, text: str, *, is_here: bool) -> Address:
     """Return the new address of the moving site, which keeps its port by default. Raises UserError."""
-    config, (_, link) = context.array.config, require_link(context)
+    config = context.array.config
+    _, link = require_link(context)
     own = require_setup(context).link_address
     current, taken = (own, link.peer) if is_here else (link.peer, own)
     address = _parse(text, current.port)
@@ -253,7 +258,8 @@ async def _check_port_is_free(address: Address) -> None:
 @step("link.set_peer")
 async def set_peer(context: Context, request: _AddressRequest) -> str:
     """Connect to the address. Return the previous address, which ``keep_previous`` keeps as a second."""
-    (peer, config), address = require_link(context), split_address(request.address)
+    peer, config = require_link(context)
+    address = split_address(request.address)
     previous = Address(*peer.link.reached_address) if peer.link.is_dialer and peer.link.is_up else config.peer
     second = previous if request.keep_previous and previous != address else None
     require_setup(context)
@@ -270,7 +276,8 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
     async with context.observing_peer() as session:
         mirroring = [replica for replica in peer.replicas if replica.state is PairState.PAIR]
         for replica in mirroring:
-            name, fence = replica.identity.name, replica.record.committed.fence
+            name = replica.identity.name
+            fence = replica.record.committed.fence
             if fence is not FenceLevel.NEVER:
                 raise UserError(
                     f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors",
@@ -344,7 +351,8 @@ async def trust(context: Context, request: LinkTrustRequest) -> LinkTrustResult:
     async with context.this_site():
         peer, link = require_link(context)
         tls = _require_generated_certificate(context)
-        name, answer = context.array.config.peer_site_name, await fetch_greeting(link.peer)
+        name = context.array.config.peer_site_name
+        answer = await fetch_greeting(link.peer)
         if answer is None:
             raise UserError(f"{name} does not answer at {link.peer}", fix="start its array, and repeat the command")
         greeting, certificate = answer

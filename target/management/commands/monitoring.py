@@ -29,14 +29,17 @@ _EVENT_OVERHEAD_BYTES = 256  # the JSON of an event without its text
 @handles(EVENTS)
 async def list_events(context: Context, request: EventsRequest) -> EventsResult:
     """Return the events of both sites, after fetching the peer's latest."""
-    config, history, notes = context.array.config, context.array.history, []
+    config = context.array.config
+    history = context.array.history
+    notes = []
     if context.array.peer is not None:
         try:
             await copy_peer_events(context)
         except UserError:
             notes.append(f"{config.peer_site_name} is not connected; its events since the last contact are missing")
     after = request.after
-    local, remote = history.local.list_after(after.local or ""), history.peer_copy.list_after(after.peer or "")
+    local = history.local.list_after(after.local or "")
+    remote = history.peer_copy.list_after(after.peer or "")
     cursor = Cursor(local[-1].id if local else after.local, remote[-1].id if remote else after.peer)
     events = select_events(
         [*local, *remote], request.since, _find_related_names(context.array.volumes.groups, request.name)

@@ -15,7 +15,8 @@ async def find_at_peer(
     """Return an error that names the peer if it has the volume or snapshot that this site lacks, or else None."""
     array = context.array
     with suppress(UserError):  # there is no peer, it is not connected, or the name is malformed
-        session, peer = context.peer, array.config.peer_site_name
+        session = context.peer
+        peer = array.config.peer_site_name
         fix = f"run the command there: on its machine, or with -a {peer} and a profile"
         if snapshot is None:
             if (await session.run(inspect_site, VolumeRequest(name))).volume is not None:

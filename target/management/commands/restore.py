@@ -80,7 +80,8 @@ class _Restoration(Request, frozen=True):
 @handles(SNAPSHOT_RESTORE)
 async def restore_snapshot(context: Context, request: RestoreRequest) -> RestoreResult:
     """Restore the volumes of a snapshot or abort that, and wait for the resync of their pairs."""
-    array, site = context.array, request.site
+    array = context.array
+    site = request.site
     check_names(request)
     if site is not None and not array.config.is_this_site(site):
         command = f"pairvol snapshot restore {request.name} {request.snapshot}{' --abort' if request.abort else ''}"
@@ -88,7 +89,8 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
         raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix=fix)
     records = find_snapshot(array, request.name, request.snapshot)
     volumes = [record.volume for record in records]
-    pairs, restored_bytes = array.restores.find_pairs(volumes), 0
+    pairs = array.restores.find_pairs(volumes)
+    restored_bytes = 0
     notes: list[str] = []
     old_wwids = _read_wwids(context, volumes)
     if request.abort:
@@ -134,7 +136,8 @@ def _plan_abort(
 async def _plan_restore(
     context: Context, request: RestoreRequest, records: Sequence[SnapshotRecord], pairs: RestoredPairs
 ) -> Plan:
-    array, label = context.array, f"snapshot {request.snapshot} of {request.name}"
+    array = context.array
+    label = f"snapshot {request.snapshot} of {request.name}"
     if records[0].number in array.restores.running:
         return Plan((f"wait for the running restore of {label}",))
     array.restores.check_snapshot(records)
@@ -158,8 +161,10 @@ async def plan_rollback(
     keeps_wwids: bool = False,
 ) -> Plan:
     """Plan to return the volumes in ``sizes`` to the state ``label``. ``amount`` describes the lost writes."""
-    hosts, peer = _find_hosts(context, list(sizes)), await _query_peer(context, pairs, sizes)
-    array, names = context.array, ", ".join(sizes)
+    hosts = _find_hosts(context, list(sizes))
+    peer = await _query_peer(context, pairs, sizes)
+    array = context.array
+    names = ", ".join(sizes)
     rescan = "" if keeps_wwids else ", and the WWIDs change, so hosts must add the disks again"
     actions = [f"restore {names} to {label}", f"{'keep the' if keeps_wwids else 'assign new'} WWIDs"]
     if pairs.controls:
@@ -210,7 +215,8 @@ async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerE
 
     A hung disk needs no space, because it gets no resync until it is repaired.
     """
-    array, needs = context.array, {}
+    array = context.array
+    needs = {}
     for pair in array.config.pairs:
         if (size := request.sizes.get(pair.name)) is not None:
             kinds = {each.kind for each in array.snapshots.list_records(volume=pair.volume) if not each.problem}
@@ -409,7 +415,8 @@ async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
 @step("snapshot.swap")
 async def _take_back(context: Context, request: _SwapRequest) -> None:
     """Take back the P-VOLs of the group of a pair, which the peer has needed for a restore."""
-    name, peer = request.pair, context.array.peer
+    name = request.pair
+    peer = context.array.peer
     if peer is None or (control := peer.controls.get(name)) is None:
         raise UserError(f"pair {name} is offline", fix="see pairvol health")
     swap = PairRequest(PairVerb.SWAP_RESYNC, control.serial, request.epoch, no_copy=True, group=True)

@@ -67,7 +67,8 @@ _ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
 @handles(SNAPSHOT_SCHEDULE)
 async def schedule_snapshots(context: Context, request: ScheduleRequest) -> ScheduleResult:
     """Add, change or end the snapshot schedule of a volume or group."""
-    name, schedule = check_name(request.name, "NAME"), None
+    name = check_name(request.name, "NAME")
+    schedule = None
     entry = name_entry(SCHEDULE, name)
     async with changing_catalog(context, needs_peer=False) as change:
         if request.off:
@@ -164,11 +165,14 @@ async def list_schedules(context: Context, request: Request) -> ScheduleList:
 @handles(BACKUP_ADD)
 async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleResult:
     """Start to back up a volume or group, or change the settings of its backup."""
-    name, backups = check_name(request.name, "NAME"), context.catalog.version.catalog.backups
-    backup, old = _parse_backup(context, request, backups.get(name)), backups.get(name)
+    name = check_name(request.name, "NAME")
+    backups = context.catalog.version.catalog.backups
+    backup = _parse_backup(context, request, backups.get(name))
+    old = backups.get(name)
     members = _check_can_schedule(context, name, backups, context.catalog.version.catalog.with_backup(name, backup))
     volumes = ", ".join(describe_source(each).name for each in members)
-    token, losses = VaultToken.decode(backup.token), list[Loss]()
+    token = VaultToken.decode(backup.token)
+    losses: list[Loss] = []
     if request.token is not None:
         with VaultClient(token) as vault:  # without the locks, because the vault may be slow
             inventory = await vault.call(LIST, ListRequest(name))
@@ -215,7 +219,8 @@ def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedu
 @handles(BACKUP_REMOVE)
 async def remove_backup(context: Context, request: BackupRequest) -> ScheduleResult:
     """End the backups of a volume or group, or stop expecting them. The recovery points stay."""
-    name, service = check_name(request.name, "NAME"), context.scheduler.vault_service
+    name = check_name(request.name, "NAME")
+    service = context.scheduler.vault_service
     entry = name_entry(BACKUP, name)
     async with changing_catalog(context, needs_peer=False) as change:
         recovered = [each.name for each in find_served(context.array, name) if each.config.needs_backup]
@@ -253,9 +258,11 @@ def _lacks_backup(context: Context, name: str) -> bool:
 @handles(BACKUP_RUN)
 async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     """Add a recovery point at the primary site now, and wait for it. The transfer holds no lock."""
-    job, link = _find_job(context, request.name), context.array.peer
+    job = _find_job(context, request.name)
+    link = context.array.peer
     if job.status.is_active or link is None or link.rpc is None:
-        disputed, plan = job.disputed, await context.run(_plan_run, request)
+        disputed = job.disputed
+        plan = await context.run(_plan_run, request)
         if disputed:
             text = f"may have taken over {job.name}, so older data may displace its newest point"
             plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, f"{context.array.config.peer_site_name} {text}"),))
@@ -319,7 +326,8 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
         if not context.is_administrator:  # the token makes the array connect to any address
             raise UserError("--vault needs an administrator", fix="omit it", code=ErrorCode.FORBIDDEN)
         return [VaultClient(VaultToken.decode(token))]
-    backups, service = context.catalog.version.catalog.backups, context.scheduler.vault_service
+    backups = context.catalog.version.catalog.backups
+    service = context.scheduler.vault_service
     sites = {each.token: each.vault for key, each in backups.items() if name not in backups or key == name}
     own = [] if service is None or name in backups else [nullcontext(service.vault)]
     if name is not None and not (own or sites):
@@ -334,7 +342,8 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
 @handles(BACKUP_LIST)
 async def list_backups(context: Context, request: BackupListRequest) -> BackupList:
     """Return the backups with the newest recovery point of each, or one backup with all of its points."""
-    name, errors = request.name and check_name(request.name, "NAME"), list[str]()
+    name = request.name and check_name(request.name, "NAME")
+    errors: list[str] = []
 
     async def list_points(connection: AbstractContextManager[VaultAccess]) -> list[ListedPoint]:
         try:
@@ -367,7 +376,8 @@ def require_vault(context: Context) -> VaultService:
 @handles(BACKUP_VAULT)
 async def change_vault(context: Context, request: VaultRequest) -> VaultResult:
     """Return the token and the retention of this vault, after changing either if requested."""
-    service, plan = require_vault(context), Plan()
+    service = require_vault(context)
+    plan = Plan()
     async with context.this_site():
         settings = service.settings
         if request.keep is not None:
@@ -381,7 +391,8 @@ async def change_vault(context: Context, request: VaultRequest) -> VaultResult:
                     plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, text),))
         if request.rotate:
             loss = Loss(LossKind.REDUNDANCY, "each backup stops until pairvol backup add gives it the new token")
-            plan, settings = plan + Plan(("replace the token",), (loss,)), settings.with_new_secret()
+            plan = plan + Plan(("replace the token",), (loss,))
+            settings = settings.with_new_secret()
         await context.present(plan)
         if settings != service.settings:
             await service.change(settings)

@@ -37,7 +37,8 @@ from target.replication.control.first_contact import Hold
 async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceResult:
     """Issue a token with which an empty machine can take the lost peer's place. Nothing changes until it is used."""
     async with context.this_site():
-        config, peer = context.reloader.config, _require_other_site(context, request.name)
+        config = context.reloader.config
+        peer = _require_other_site(context, request.name)
         assert config.remote_copy is not None
         lost = config.peer_site_name
         if peer.link.is_up and await _is_rebuilding(context, peer):
@@ -73,7 +74,8 @@ def _list_vaults(context: Context) -> tuple[str, ...]:
 @handles(SITE_LIST)
 async def list_sites(context: Context, request: Request) -> SiteListResult:
     """Return the addresses of this site and, if there is one, of the other."""
-    sites, config = [await context.run(describe_site, request)], context.array.config
+    sites = [await context.run(describe_site, request)]
+    config = context.array.config
     if config.remote_copy is not None:
         sites.append(ListedSite(config.peer_site_name, str(config.remote_copy.peer)))
         with suppress(UserError):
@@ -98,7 +100,8 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
         if context.record.setup is not None and context.array.peer is None and request.name != context.site:
             await context.present(Plan())
             return SiteRemoveResult(request.name, context.site, ())
-        config, peer = context.reloader.config, _require_other_site(context, request.name)
+        config = context.reloader.config
+        peer = _require_other_site(context, request.name)
         assert config.remote_copy is not None
         name = config.peer_site_name
         serial = config.remote_copy.peer_serial
@@ -141,7 +144,8 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
 
     Raises UserError if the peer is connected or knows this array to be outdated, or if a pair needs a takeover first.
     """
-    config, peer = context.array.config, context.array.peer
+    config = context.array.config
+    peer = context.array.peer
     assert peer is not None
 
     def has_settled() -> bool:  # a failover may be in progress
@@ -156,7 +160,8 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
         raise UserError(f"{refusal}, which has seen a later state of this array", fix="see pairvol health")
     unusable = dict.fromkeys(peer.offline_pairs, "is offline")
     for name, control in peer.controls.items():
-        replica, record = control.replica, control.replica.record
+        replica = control.replica
+        record = control.replica.record
         takeover = f"if {lost} is lost for good, run pairvol pair takeover {control.group.name or name} --force first"
         if replica.is_rolled_back:
             unusable[name] = "is empty or was rolled back"
@@ -189,7 +194,8 @@ async def accept_replacement(context: Context) -> None:
         if error.refusal is Refusal.PEER_REACHABLE:
             raise _connected_error(context.array.config) from None
         raise UserError("a failover is in progress", fix="repeat the command in a few seconds") from None
-    lost, replicas = context.array.sites.peer_serial, [pair.volume for pair in context.reloader.config.pairs]
+    lost = context.array.sites.peer_serial
+    replicas = [pair.volume for pair in context.reloader.config.pairs]
     await context.catalog.change(lambda catalog: catalog.without_local_volumes(lost, replicas))
 
 

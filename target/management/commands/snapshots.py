@@ -46,7 +46,8 @@ _RequestT = TypeVar("_RequestT", bound=SnapshotRequest)
 
 def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> SnapshotInfo:
     """Return the description of a snapshot, given its records."""
-    first, states = records[0], {each.state for each in records}
+    first = records[0]
+    states = {each.state for each in records}
     problem = next((f"volume {each.source_volume}: {each.problem}" for each in records if each.problem), None)
     if any(each.is_restore_failed for each in records):
         problem = f"{problem} (the volumes are half restored)"
@@ -66,7 +67,8 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
 
 def list_abort_losses(array: Array, records: Sequence[SnapshotRecord]) -> tuple[Loss, ...]:
     """Return the losses of giving up the restore of a snapshot."""
-    volumes, peer = [each.volume for each in records], array.config.peer_site_name
+    volumes = [each.volume for each in records]
+    peer = array.config.peer_site_name
     pairs = array.restores.find_pairs(volumes)
     paired = [each.replica.identity.volume_name for each in pairs.paired]
     outcomes = (
@@ -112,13 +114,15 @@ async def execute_at_site(
     activity: str,
 ) -> ResultT:
     """Present the result of ``plan``, and run ``work``, both at the site of the snapshot."""
-    array, line = context.array, f"{activity} snapshot {request.snapshot} of {request.name}"
+    array = context.array
+    line = f"{activity} snapshot {request.snapshot} of {request.name}"
     check_names(request)
     async with AsyncExitStack() as stack:
         site: Site = context
         if request.site is not None and not array.config.is_this_site(request.site):
             site = await stack.enter_async_context(context.both_sites())
-            name, request = request.name, replace(request, name=name_for_peer(array, request.name))
+            name = request.name
+            request = replace(request, name=name_for_peer(array, request.name))
             if work is not _create and await has_snapshot(context, name, request.snapshot):
                 await _require_at_peer(context, site, request)
         await context.present(await site.run(plan, request))
@@ -223,7 +227,8 @@ async def _is_absent(context: Context, request: SnapshotRequest) -> bool:
 
 @step("snapshot.plan-deletion", is_read_only=True)
 async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
-    array, label = context.array, f"snapshot {request.snapshot} of {request.name} at {context.site}"
+    array = context.array
+    label = f"snapshot {request.snapshot} of {request.name} at {context.site}"
     try:
         records = check_deletion(array, request.name, request.snapshot)
     except SnapshotExported as error:
@@ -251,8 +256,10 @@ async def _delete(context: Context, request: SnapshotRequest) -> SnapshotResult:
 @handles(SNAPSHOT_LIST)
 async def list_snapshots(context: Context, request: SnapshotListRequest) -> SnapshotList:
     """Return the snapshots of both sites. A note replaces those of a peer that does not reply."""
-    array, name = context.array, request.name
-    here, there = await context.run(_list, request), SnapshotList((), ())
+    array = context.array
+    name = request.name
+    here = await context.run(_list, request)
+    there = SnapshotList((), ())
     paired = {each.volume for each in array.volumes.groups.members.values() if each.pair}
     if array.peer is not None and (name is None or not paired.isdisjoint(find_volumes(array, name))):
         try:
@@ -266,7 +273,8 @@ async def list_snapshots(context: Context, request: SnapshotListRequest) -> Snap
 
 @step("snapshot.list", is_read_only=True)
 async def _list(context: Context, request: SnapshotListRequest) -> SnapshotList:
-    array, name = context.array, request.name
+    array = context.array
+    name = request.name
     wanted = None if name is None else set(find_volumes(array, name))
     by_number = (list(records) for _, records in groupby(array.snapshots.list_records(), lambda each: each.number))
     found = [

@@ -40,7 +40,8 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
     """Test the witness from both arrays, apply its settings, and wait until the pairs are protected."""
     peer, _ = require_link(context)
     async with changing_catalog(context, needs_peer=True) as change:
-        session, request = change.peer, request.applied_to(change.catalog.witness)
+        session = change.peer
+        request = request.applied_to(change.catalog.witness)
         assert session is not None
         if (request.private_key or request.password) and not peer.link.is_encrypted:
             raise UserError(
@@ -160,7 +161,8 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
 
 
 def _observe(context: Context) -> WitnessResult:
-    peer, sites = context.array.peer, context.array.sites
+    peer = context.array.peer
+    sites = context.array.sites
     found = {} if peer is None else {replica.identity.name: replica.protection for replica in peer.replicas}
     without_problem = Protection.NONE, Protection.PROTECTED
     return WitnessResult(

@@ -34,8 +34,11 @@ STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds t
 FIRST_CONNECTION_SECONDS = 5.0
 PROGRESS_SECONDS = 2.0  # the interval between the progress lines of a long command
 PROGRESS_DELAY_SECONDS = 1.0  # how long a command waits for a lock before it reports the wait
-MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.005, 0.1
-LOCK, UNLOCK, STEP = "lock", "unlock", "step"
+MIN_POLL_SECONDS = 0.005
+MAX_POLL_SECONDS = 0.1
+LOCK = "lock"
+UNLOCK = "unlock"
+STEP = "step"
 """The RPC methods of the management service."""
 
 
@@ -281,7 +284,9 @@ class Context:
         UserError before the block changes anything here. The peer ``is_optional`` if the caller can continue alone.
         """
         await self._wait_for_first_connection(is_optional=is_optional)
-        connection, config, lock_id = self._require_peer(), self.array.config, uuid.uuid4().hex
+        connection = self._require_peer()
+        config = self.array.config
+        lock_id = uuid.uuid4().hex
         require_trusted_link(self.array)
         assert config.remote_copy is not None
         is_first = config.serial < config.remote_copy.peer_serial
@@ -313,7 +318,8 @@ class Context:
 
     async def _wait_for_first_connection(self, *, is_optional: bool = False) -> None:
         """Give sites that have just been set up and started a moment to connect, so that a script need not poll."""
-        array, loop = self.array, asyncio.get_running_loop()
+        array = self.array
+        loop = asyncio.get_running_loop()
         if await self._is_first_connection_expected(is_optional=is_optional):
             deadline = loop.time() + FIRST_CONNECTION_SECONDS
             while (array.peer is None or array.peer.rpc is None) and loop.time() < deadline:  # noqa: ASYNC110 - no event
@@ -367,7 +373,8 @@ class Wait:
     """A command's wait for a state that has no event. It paces the polls and the progress lines."""
 
     def __init__(self, context: Context) -> None:
-        self._progress, self._clock = context.progress, asyncio.get_running_loop().time
+        self._progress = context.progress
+        self._clock = asyncio.get_running_loop().time
         self._advanced_at = self._reported_at = self._clock()
         self._delay_seconds = MIN_POLL_SECONDS
 
@@ -422,11 +429,13 @@ class CommandHandler(Generic[RequestT, ResultT]):
 
     async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
         """Run the command, and return its encoded result or, in a dry run, its plan."""
-        arguments, approval = dict(arguments), _Approval()
+        arguments = dict(arguments)
+        approval = _Approval()
         if not self.is_read_only:
             approval.is_dry_run = _decode(f"{self.name}: {DRY_RUN}", bool, arguments.pop(DRY_RUN, False))
             approval.is_forced = _decode(f"{self.name}: {FORCE}", bool, arguments.pop(FORCE, False))
-        request, context = _decode(self.name, self.spec.request, arguments), replace(context, _approval=approval)
+        request = _decode(self.name, self.spec.request, arguments)
+        context = replace(context, _approval=approval)
         try:
             with approval.reservations:
                 result = await self.function(context, request)

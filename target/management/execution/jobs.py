@@ -73,7 +73,8 @@ class Jobs:
     @contextmanager
     def listing(self, job: Job) -> Iterator[None]:
         """List ``job``, which runs in the current task, for the duration of the block."""
-        job_id, job.task = next(self._ids), asyncio.current_task()
+        job_id = next(self._ids)
+        job.task = asyncio.current_task()
         self.running[job_id] = job
         try:
             yield
@@ -87,7 +88,8 @@ class Jobs:
 
     def describe(self, job_id: int) -> JobInfo:
         job = self.running[job_id]
-        has_lock, is_cancelled = job is self._holder, job.cancelled_by is not None
+        has_lock = job is self._holder
+        is_cancelled = job.cancelled_by is not None
         return JobInfo(job_id, job.command, job.origin, job.started_at, job.progress, has_lock, is_cancelled)
 
     @asynccontextmanager

@@ -81,7 +81,8 @@ class Reconciler:
         await asyncio.gather(self._run_passes(), watch_witness(self._array, self._catalog))
 
     async def _run_passes(self) -> None:
-        catalog, delay_seconds = self._catalog, MIN_RETRY_SECONDS
+        catalog = self._catalog
+        delay_seconds = MIN_RETRY_SECONDS
         while True:
             catalog.has_news.clear()
             is_finished = not catalog.version.history or await self._run_pass()
@@ -93,8 +94,12 @@ class Reconciler:
 
     async def _run_pass(self) -> bool:
         """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
-        catalog, waiting, problems = self._catalog, [], dict[str, Failure]()
-        version, self._peer_commands, self._choices = catalog.version, {}, {}
+        catalog = self._catalog
+        waiting = []
+        problems: dict[str, Failure] = {}
+        version = catalog.version
+        self._peer_commands = {}
+        self._choices = {}
         # The hosts come first, so that neither a slow peer nor a slow disk delays a revocation.
         await self._attempt(HOSTS, partial(self._apply_hosts, version.catalog), problems)
         await self._attempt(_EXCHANGE, self._exchange, {})  # so that the peer works on a new version at the same time
@@ -251,14 +256,16 @@ class Reconciler:
             # The peer may not have completed the handshake yet, or may just have deleted the pair.
             is_race = refused.refusal in (Refusal.NOT_CONFIGURED, Refusal.NOT_PAIRED)
             if refused.refusal.sense_key != SenseKey.NOT_READY and not is_race:
-                verb, reason = request.verb.describe(self._array.sites), refused.describe(self._array.sites)
+                verb = request.verb.describe(self._array.sites)
+                reason = refused.describe(self._array.sites)
                 raise UserError(f"cannot {verb} the pair: {reason}", fix="") from None
 
     # Removal
 
     def _has_lost_source(self, volume: SiteVolume, removal: Removal) -> bool:
         """Return True if the pair still exists, and the site ``removal.source`` no longer has the current P-VOL."""
-        control, peer = volume.control, self._array.peer
+        control = volume.control
+        peer = self._array.peer
         if not removal.source or control is None or peer is None:
             return False
         if control.replica.role is PairRole.SMPL or not control.replica.has_nothing_prepared:
@@ -319,7 +326,9 @@ class Reconciler:
 
     def _ask_for_decision(self, volume: SiteVolume, removal: Removal) -> UserError:
         """Publish the commands that end a removal whose losses at this site are unconfirmed, and return the problem."""
-        name, site, peer = volume.name, self._array.config.site_name, self._array.config.peer_site_name
+        name = volume.name
+        site = self._array.config.site_name
+        peer = self._array.config.peer_site_name
         losses = ["any writes that only this replica has"] if volume.has_served_alone else []
         losses += ["its snapshots"] if volume.has_snapshots else []
         condition = f"To remove it and give up {' and '.join(losses)} (its file stays), run at {site}"
@@ -338,7 +347,8 @@ class Reconciler:
 
     async def _delete_pair(self, volume: SiteVolume, control: PairControl, removal: Removal) -> None:
         """Delete the pair as its leader once the peer is ready, or alone if the peer has no part in it."""
-        replica, peer = control.replica, self._array.peer
+        replica = control.replica
+        peer = self._array.peer
         assert peer is not None
         is_source = removal.source == control.serial
         if is_source and not _is_current_p_vol(control):
@@ -368,7 +378,9 @@ class Reconciler:
 
     async def _forget_removed_volumes(self) -> None:
         """Delete the entries whose removal both sites have completed, and add the successors of reconfigured ones."""
-        version, own, peer = self._catalog.version, self._catalog.progress, self._catalog.peer_progress
+        version = self._catalog.version
+        own = self._catalog.progress
+        peer = self._catalog.peer_progress
         if peer is None or own.digest != version.digest:
             return
         unfinished = {*own.waiting, *own.problems, *peer.waiting, *peer.problems}

@@ -23,7 +23,8 @@ async def watch_witness(array: Array, catalog: SharedCatalog) -> None:
     """Keep the outline at the witness up to date, and apply the peer's while the link is down, until cancelled."""
     published = None
     while True:
-        peer, state = array.peer, (catalog.version.digest, array.remote.witness.endpoints)
+        peer = array.peer
+        state = (catalog.version.digest, array.remote.witness.endpoints)
         with suppress(StoreUnreachable, UserError):  # health reports the witness and the state directory
             if peer is not None and array.config.witness is not None and catalog.version.history:
                 if state != published:
@@ -36,7 +37,8 @@ async def watch_witness(array: Array, catalog: SharedCatalog) -> None:
 
 async def publish_outline(array: Array, catalog: SharedCatalog) -> None:
     """Merge this array's version into its outline at the witness. Raises StoreUnreachable or UserError."""
-    witness, key = array.remote.witness, _name_key(array.metadata.identity)
+    witness = array.remote.witness
+    key = _name_key(array.metadata.identity)
     outline = _decode(found := await witness.read(key))
     await _revoke(catalog, outline)
     value = outline.merge(catalog.version.make_outline()).encode().decode()

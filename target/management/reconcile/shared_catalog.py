@@ -61,7 +61,8 @@ def _commit(version: CatalogVersion, catalog: Catalog) -> CatalogVersion:
 def _merge(ours: CatalogVersion, theirs: CatalogVersion) -> CatalogVersion:
     """Merge two versions, and note the values that this overrides. Raises UserError if ``theirs`` is invalid."""
     check_catalog(theirs.catalog)
-    merged, overridden = ours.merge(theirs), ours.describe_overridden(theirs)
+    merged = ours.merge(theirs)
+    overridden = ours.describe_overridden(theirs)
     for entry, text in overridden.items():
         log.warning("%s: both sites changed it while disconnected; overridden: %s; see pairvol health", entry, text)
     catalog = merged.catalog

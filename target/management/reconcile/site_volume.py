@@ -95,7 +95,8 @@ class SiteVolume:
         """True if the replica has taken over without the peer, or has acknowledged writes that the peer lacks."""
         if (control := self.control) is None:
             return False
-        replica, record = control.replica, control.replica.record
+        replica = control.replica
+        record = control.replica.record
         has_written = record.committed.s_vol_writable and replica.has_unmirrored_writes
         return has_written or control.serial in record.ahead or record.committed.superseded not in ("", control.serial)
 
@@ -119,8 +120,10 @@ class SiteVolume:
 
     def list_reserving_hosts(self) -> list[str]:
         """Return the hosts that have reserved the volume, are registered with it, or own it as a quorum disk."""
-        reservation, control = self._array.units[self.require().lun].reservation, self.control
-        persistent, owner = reservation.persistent, control and control.replica.quorum_owner
+        reservation = self._array.units[self.require().lun].reservation
+        control = self.control
+        persistent = reservation.persistent
+        owner = control and control.replica.quorum_owner
         nexuses = (*persistent.registrations, persistent.holder, reservation.holder, owner.nexus if owner else None)
         return sorted({nexus.initiator_name for nexus in nexuses if nexus is not None})
 

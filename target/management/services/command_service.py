@@ -283,7 +283,8 @@ class ManagementService:
             return await self.new_context(self._array.sites.peer).catalog.answer(connection, message)
         lock_id = str(message.get("lock"))
         lock = self._peer_locks.get(lock_id)
-        origin, site = make_printable(str(message.get("origin"))), self._array.config.site_name
+        origin = make_printable(str(message.get("origin")))
+        site = self._array.config.site_name
         if method == LOCK:
             require_trusted_link(self._array)
             if len(self._tasks) >= MAX_TASKS or len(self._peer_locks) >= MAX_PEER_LOCKS:
@@ -297,7 +298,8 @@ class ManagementService:
             if lock is not None:
                 lock.is_released.set()
             return {}
-        name, arguments = str(message.get("step")), message.get("arguments")
+        name = str(message.get("step"))
+        arguments = message.get("arguments")
         _, steps = _load_tables()
         step = steps.get(name)
         if step is None or not isinstance(arguments, dict):

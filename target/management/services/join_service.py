@@ -154,7 +154,8 @@ class JoinService:
     async def _check_token(self, request: JoinRequest) -> tuple[Joins, IssuedToken]:
         """Return the record of joins, and its entry for the request's token. Raises UserError."""
         record = await asyncio.to_thread(self._directory.load_joins)
-        config, given = self._context.array.config, digest(bytes.fromhex(request.secret))
+        config = self._context.array.config
+        given = digest(bytes.fromhex(request.secret))
         token = next((each for each in record.issued if hmac.compare_digest(each.digest, given)), None)
         peer = config.remote_copy.peer_site if config.remote_copy else ""
         if token is None:
@@ -189,7 +190,8 @@ class JoinService:
         self, context: Context, request: JoinRequest, token: IssuedToken, *, is_trusted: bool
     ) -> None:
         """Raise UserError unless the sender of an authenticated request may be this array's peer."""
-        config, link = context.array.config, context.array.config.remote_copy
+        config = context.array.config
+        link = context.array.config.remote_copy
         check_name(request.site, "SITE")
         parse_address(request.address, "--address")
         if not is_certificate_for(request.certificate, self._setup.peer_serial) or request.site == config.site:
@@ -245,7 +247,8 @@ def _check_clock(request: JoinRequest, site: str) -> None:
 
 async def _check_outage(context: Context, token: IssuedToken, outage: Outage) -> None:
     """Raise UserError unless the use of a replacement token has only the effects that the operator has confirmed."""
-    config, peer = context.array.config, context.array.peer
+    config = context.array.config
+    peer = context.array.peer
     if peer is None:
         raise UserError(f"{config.site} no longer has a site to replace", fix=renewal_hint(config.site, ""))
     lost = config.peer_site_name

@@ -90,5 +90,6 @@ def run_command(args: argparse.Namespace) -> JsonObject:
             return commands.init_vault(state_dir, options, args.vault_port, args.keep)
         return commands.init(state_dir, options, witness)
     token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
-    options, files = _site_options(args), _parse_files(args.file)
+    options = _site_options(args)
+    files = _parse_files(args.file)
     return asyncio.run(commands.join(state_dir, options, token, files, is_forced=args.force))

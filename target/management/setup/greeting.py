@@ -44,7 +44,8 @@ def format_fingerprint(certificate: bytes) -> str:
 
 async def build_greeting(array: Array) -> Greeting:
     """Return the greeting of ``array``. Raises UserError."""
-    identity, peer = array.metadata.identity, array.peer
+    identity = array.metadata.identity
+    peer = array.peer
     if peer is None:
         return Greeting(identity, await asyncio.to_thread(array.metadata.load_retired_peers))
     trusted = () if peer.link.tls is None else tuple(map(format_fingerprint, peer.link.tls.trusted))
@@ -71,7 +72,8 @@ async def watch_peer(array: Array) -> None:
 
 
 async def _greet(array: Array, peer: Peer) -> None:
-    link, tls = array.config.remote_copy, peer.link.tls
+    link = array.config.remote_copy
+    tls = peer.link.tls
     answer = None if link is None or peer.link.is_up else await fetch_greeting(link.peer)
     if answer is None or tls is None or peer.link.is_up:
         peer.greeting = None

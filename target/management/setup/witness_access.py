@@ -68,13 +68,17 @@ def _explain(token: WitnessToken, error: Exception) -> UserError:
     path = f"check the route to it, and that firewalls allow TCP port {token.address.port}"
     match error:
         case ConnectionRefusedError():
-            reason, fix = "connection refused", f"start pairvol witness serve there; if it is running, {path}"
+            reason = "connection refused"
+            fix = f"start pairvol witness serve there; if it is running, {path}"
         case TimeoutError():
-            reason, fix = "no response", path
+            reason = "no response"
+            fix = path
         case ssl.SSLError() | ConnectionResetError():
-            reason, fix = "the server there does not accept TLS", _FIX_FOR_OTHER_SERVER
+            reason = "the server there does not accept TLS"
+            fix = _FIX_FOR_OTHER_SERVER
         case _:
-            reason, fix = getattr(error, "strerror", None) or str(error), path
+            reason = getattr(error, "strerror", None) or str(error)
+            fix = path
     return UserError(f"cannot reach the witness at {token.address}: {reason}", fix=fix)
 
 

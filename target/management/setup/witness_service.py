@@ -54,7 +54,8 @@ class _Identity:
 
     @classmethod
     def generate(cls, host: str, listen: str, port: int) -> "_Identity":
-        made, secret = generate_service_certificate("witness", host), secrets.token_bytes(SERVICE_SECRET_BYTES)
+        made = generate_service_certificate("witness", host)
+        secret = secrets.token_bytes(SERVICE_SECRET_BYTES)
         return cls(_Settings(host, listen, port, secret), made.certificate + made.private_key)
 
     @property

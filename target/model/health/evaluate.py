@@ -103,7 +103,8 @@ def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
     statuses = [view.status for view in views if view.status is not None and view.volume.name in names]
     if not all(status.is_progress_known for status in statuses):
         return finding
-    size, left = sum(each.size_bytes for each in statuses), sum(each.differing_bytes for each in statuses)
+    size = sum(each.size_bytes for each in statuses)
+    left = sum(each.differing_bytes for each in statuses)
     seconds = max(seconds_left(status) or 0 for status in statuses)
     remaining = f", about {seconds // 60} min" if seconds >= 120 else f", about {seconds} s" if seconds else ""
     return replace(finding, text=f"copying: {100 * (size - left) // size}% done, {format_bytes(left)} left{remaining}")
@@ -129,7 +130,8 @@ def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:
 
 
 def _summarize_volume(view: VolumeView) -> VolumeHealth:
-    volume, status = view.volume, view.status
+    volume = view.volume
+    status = view.status
     if volume.backup:
         state = "offline" if volume.service is Service.OFFLINE else "stores recovery points"
         return VolumeHealth(volume.name, volume.lun, volume.size_bytes, "vault", "", volume.backup, (), state)

@@ -358,7 +358,8 @@ class SiteFacts(Message, frozen=True):
 
         They contain no path, no address, and no name of another volume or of a host.
         """
-        pairs, link = {volume.pair for volume in volumes}, self.link
+        pairs = {volume.pair for volume in volumes}
+        link = self.link
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)

@@ -12,7 +12,9 @@ def add_headline(health: Health) -> Health:
         return replace(health, summary=_describe_healthy(health))
     first = health.findings[0]
     worst = [finding for finding in health.findings if finding.level is first.level]
-    title, summary, since = first.level.label, f"{first.subject}: {first.text}", first.since
+    title = first.level.label
+    summary = f"{first.subject}: {first.text}"
+    since = first.since
     if first.level is Level.NO_SERVICE:
         title += f" at {' and '.join(dict.fromkeys(finding.site for finding in worst))}"
         summary = list_names(list(dict.fromkeys(name for finding in worst for name in finding.volumes)))
@@ -21,7 +23,8 @@ def add_headline(health: Health) -> Health:
 
 
 def _describe_healthy(health: Health) -> str:
-    count, sites = len(health.volumes), " and ".join(site.name for site in health.sites)
+    count = len(health.volumes)
+    sites = " and ".join(site.name for site in health.sites)
     volumes = "no volumes" if not count else "1 volume" if count == 1 else f"{count} volumes"
     return f"{volumes} at {sites}" if len(health.sites) < 2 else f"{sites} are connected; {volumes}"
 
@@ -35,7 +38,8 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
     """Return ``health`` for only the volumes named in ``selection``, and for the sites as a whole."""
     wanted = set(selection)
     volumes = tuple(volume for volume in health.volumes if volume.name in wanted)
-    names, findings = {volume.name for volume in volumes}, []
+    names = {volume.name for volume in volumes}
+    findings = []
     hidden = _command_names(health.volumes) - _command_names(volumes)
     for finding in health.findings:
         if selected := tuple(name for name in finding.volumes if name in names):

@@ -27,7 +27,8 @@ _IF_SUSPENDED = "If it stays suspended (the resync normally starts by itself)"
 
 def check_pair(view: VolumeView) -> Iterator[Finding]:
     """Yield the reasons why the volume's pair does not have two equal, current replicas."""
-    status, unfinished = view.status, list(_check_unfinished(view))
+    status = view.status
+    unfinished = list(_check_unfinished(view))
     yield from unfinished
     if status is None or view.volume.service is Service.OFFLINE:
         return
@@ -181,7 +182,8 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
 
 def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     """Yield the most specific finding for a suspended pair whose replicas are undamaged."""
-    since, is_connected = status.suspended_at or None, view.has(StatusFlag.LINK_UP)
+    since = status.suspended_at or None
+    is_connected = view.has(StatusFlag.LINK_UP)
     outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the replicas reconnect"
     is_waiting = any(map(awaits_choice, view.group))  # the finding of that member has the commands
     if is_waiting and is_connected:

@@ -85,7 +85,8 @@ def _describe_age(status: ScheduleStatus, now: float) -> str:
 
 
 def _report_failure(site: str, status: ScheduleStatus) -> Finding:
-    text, fixes = f"the snapshot schedule fails at {site}", list[Fix]()
+    text = f"the snapshot schedule fails at {site}"
+    fixes: list[Fix] = []
     if status.kind is ScheduleKind.BACKUP and status.is_active:
         text = f"the backup from {site} to {status.vault} fails"
         fixes.append(Fix("To retry now", f"pairvol backup run {status.name}"))
@@ -95,7 +96,8 @@ def _report_failure(site: str, status: ScheduleStatus) -> Finding:
 
 
 def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
-    detail, fixes = f"{_describe_age(status, now)}, and one is due every {format_interval(status.every_seconds)}", []
+    detail = f"{_describe_age(status, now)}, and one is due every {format_interval(status.every_seconds)}"
+    fixes = []
     if status.kind is ScheduleKind.VAULT:
         detail += "; see pairvol health at its source"
         fixes.append(Fix(f"If its backups have ended, run at {site}", f"pairvol backup remove {status.name}"))

@@ -24,7 +24,8 @@ _RESCAN = Fix("At each such Linux host", "echo 1 > /sys/block/sdX/device/delete;
 
 def check_service(view: VolumeView) -> Iterator[Finding]:
     """Yield a finding for each site that does not serve the volume although it should."""
-    volume, peer_service = view.volume, view.peer_service
+    volume = view.volume
+    peer_service = view.peer_service
     if volume.service in _REFUSALS:
         yield _report_refusal(
             view, view.site, volume, Level.NO_SERVICE, *suggest_takeover(view, _list_next_owners(view))
@@ -47,9 +48,11 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
 
 
 def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
-    kind, detail = Kind.NOT_SERVED, volume.cause
+    kind = Kind.NOT_SERVED
+    detail = volume.cause
     if volume.service is Service.OFFLINE:
-        kind, fixes = Kind.OFFLINE, (Fix(f"After fixing the cause, at {site}", "pairvol config reload"),)
+        kind = Kind.OFFLINE
+        fixes = (Fix(f"After fixing the cause, at {site}", "pairvol config reload"),)
         accept = f"pairvol volume accept {volume.name} --force"
         if volume.cause_kind is CauseKind.SIDE_FILES:
             fixes += (Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept),)
@@ -140,9 +143,12 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     """Return the command that rebuilds the replica at ``site`` on a new disk."""
     argument = view.local.argument if site == view.site else view.link.peer_argument
     command = f"pairvol volume move {view.volume.name} --site {argument}"
-    volume, other, is_other_stale = view.remote, view.site, view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
+    volume = view.remote
+    other = view.site
+    is_other_stale = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
     if site == view.site:
-        volume, other = view.volume, view.peer
+        volume = view.volume
+        other = view.peer
         is_other_stale = view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED)
     losses = ["the snapshots there"] if volume is not None and volume.has_snapshots else []
     losses += [f"the writes that {other} lacks"] if is_other_stale else []
@@ -154,7 +160,8 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
         losses.append(f"the consistency of group {view.status.group_name}")
     condition = f"If the disk at {site} is lost"
     if losses:
-        condition, command = f"{condition}, and with it {' and '.join(losses)}", f"{command} --force"
+        condition = f"{condition}, and with it {' and '.join(losses)}"
+        command = f"{command} --force"
     if volume is not None and not volume.is_managed and volume.service is not Service.OFFLINE:
         condition += ", after naming a new one in its configuration file and restarting that array"
     return (Fix(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", command),)

@@ -124,7 +124,8 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         return
     if link.rebuild_commands:
         text = "its state directory was lost or replaced"
-        detail, condition = "a rebuild keeps the WWIDs and reservations", f"To rebuild it from {local.name}"
+        detail = "a rebuild keeps the WWIDs and reservations"
+        condition = f"To rebuild it from {local.name}"
         if not all(each.is_current and each.service in _SERVING for each in local.volumes if each.pair):
             detail += f", but overwrites the volumes at {peer}, which may be newer; recover the directory if possible"
             condition = f"If the data of {peer} is lost, to rebuild it from {local.name}"
@@ -151,14 +152,18 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
 
 def check_versions(local: SiteFacts) -> Iterator[Finding]:
     """Yield a finding if the connected peer runs another version. That is a risk only if its link protocol differs."""
-    link, own = local.link, local.release
+    link = local.link
+    own = local.release
     if link is None or not link.is_up or own is None or link.peer_release is None or link.peer_release == own:
         return
-    peer, other = link.peer_name, link.peer_release
-    level, detail = Level.HEALTHY, "install the same version at both sites"
+    peer = link.peer_name
+    other = link.peer_release
+    level = Level.HEALTHY
+    detail = "install the same version at both sites"
     if own.newest_protocol != other.newest_protocol:
         older, newer = _order_by_protocol(local.name, own, peer, other)
-        level, detail = Level.AT_RISK, f"upgrade {older}, because the next upgrade of {newer} may cut it off"
+        level = Level.AT_RISK
+        detail = f"upgrade {older}, because the next upgrade of {newer} may cut it off"
     yield Finding(Kind.VERSIONS_DIFFER, peer, f"runs {other}, and {local.name} runs {own}", detail, level=level)
 
 
@@ -172,7 +177,8 @@ def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Fin
 
     The outdated site must trust its peer first. That replaces its own certificate, which may have been revoked.
     """
-    unknown, refused = greeting.unknown_fingerprint, greeting.refused_fingerprint
+    unknown = greeting.unknown_fingerprint
+    refused = greeting.refused_fingerprint
     if unknown and (greeting.is_outdated or not refused):
         text = "is running, but its certificate is unknown here"
         fix = Fix(

@@ -56,7 +56,8 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
     """Yield a finding that says what a forced takeover would do with a replica that a resync has partly overwritten."""
     if view.status is None or (image := view.status.image) is None or view.is_armed:
         return
-    site, name = view.site, view.status.group_name or view.status.pair_name
+    site = view.site
+    name = view.status.group_name or view.status.pair_name
     if image.state is ImageState.RESTORABLE:
         detail = f"it uses {format_bytes(image.used_bytes)}; a forced takeover would restore it, under a new WWID"
         text = f"{site} keeps a resync image of its earlier data"

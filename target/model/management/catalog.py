@@ -246,7 +246,8 @@ class Catalog(Stored, frozen=True):
         return sorted(key for key, host in self.hosts.items() if host.mappings & mappings)
 
     def with_volume(self, name: str, entry: VolumeEntry) -> "Catalog":
-        kept, removal = _omit(self.kept, name), entry.removal
+        kept = _omit(self.kept, name)
+        removal = entry.removal
         if removal is not None and removal.alone_at in removal.kept_at:  # the peer's own removal may replace this one
             kept[name] = (removal.alone_at,)
         return replace(self, volumes=self.volumes | {name: entry}, kept=kept)
@@ -280,7 +281,8 @@ class Catalog(Stored, frozen=True):
 
     def without_volume(self, name: str) -> "Catalog":
         """Delete the entry of a volume whose removal is complete. Its hosts keep it at the sites that have kept it."""
-        removal, hosts = self.volumes[name].removal, dict[str, Host]()
+        removal = self.volumes[name].removal
+        hosts: dict[str, Host] = {}
         assert removal is not None
         sites = sorted({*removal.kept_at, *self.kept.get(name, ())})
         for key, host in self.hosts.items():
@@ -334,7 +336,8 @@ class Catalog(Stored, frozen=True):
 
     def without_local_volumes(self, site: str, replicas: Collection[str]) -> "Catalog":
         """Forget all volumes of a lost ``site``, except the ``replicas`` that its successor receives."""
-        catalog, mapped = self, {each.volume for host in self.hosts.values() for each in host.mappings}
+        catalog = self
+        mapped = {each.volume for host in self.hosts.values() for each in host.mappings}
         for name in mapped.union(self.kept).difference(replicas):
             catalog = catalog.without_local_volume(site, name)
         return catalog

@@ -80,7 +80,8 @@ class Outline(Message, frozen=True):
 
     def merge(self, other: "Outline") -> "Outline":
         """Return the outline that has the deletions of both."""
-        horizon, both = max(self.horizon, other.horizon), sorted((*self.stamps.items(), *other.stamps.items()))
+        horizon = max(self.horizon, other.horizon)
+        both = sorted((*self.stamps.items(), *other.stamps.items()))
         stamps = dict(each for each in both if not (self.has_deleted(*each) or other.has_deleted(*each)))
         history = sorted(each for each in {*self.history, *other.history} if each.number > horizon)
         return Outline(tuple(history), horizon, stamps)
@@ -125,7 +126,9 @@ class CatalogVersion(Stored, frozen=True, dict=True):
 
     def merge(self, other: "CatalogVersion") -> "CatalogVersion":
         """Return the version that includes the changes of both. The result does not depend on their order."""
-        ours, theirs, facts = self._index_facts(), other._index_facts(), {}
+        ours = self._index_facts()
+        theirs = other._index_facts()
+        facts = {}
         for path in ours.keys() | theirs.keys():
             both = [(side[path], rival) for side, rival in ((ours, other), (theirs, self)) if path in side]
             unseen = [fact for fact, rival in both if not rival.includes(fact.stamp)]

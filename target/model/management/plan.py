@@ -52,7 +52,8 @@ class Plan(Message, frozen=True):
         return not (self.actions or self.losses)
 
     def __add__(self, other: "Plan") -> "Plan":
-        actions, losses = dict.fromkeys(self.actions + other.actions), dict.fromkeys(self.losses + other.losses)
+        actions = dict.fromkeys(self.actions + other.actions)
+        losses = dict.fromkeys(self.losses + other.losses)
         return Plan(tuple(actions), tuple(losses), self.space + other.space)
 
     def require_confirmation(self, *, is_forced: bool) -> None:

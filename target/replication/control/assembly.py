@@ -120,7 +120,8 @@ class PairAssembly:
         control = PairControl(
             replica, group, reservations, PeerCommands(server, unit), self.get_group, self.on_regrouped
         )
-        unit.pair, unit.identity = control, UnitIdentity(replica.wwid)
+        unit.identity = UnitIdentity(replica.wwid)
+        unit.pair = control
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)
         return control
 

@@ -82,7 +82,8 @@ class ResyncBackoff:
         await self._wait_until_probed(lambda: find_due() if self._current_wait is this_wait else ())
         if self._current_wait is not this_wait:
             return False
-        self._current_wait, self._last_wait_at = None, clock()
+        self._current_wait = None
+        self._last_wait_at = clock()
         if find_due():
             doubled = max(2 * self._delay_seconds, RESYNC_MIN_BACKOFF_SECONDS)
             self._delay_seconds = min(doubled, RESYNC_MAX_BACKOFF_SECONDS)
@@ -200,7 +201,8 @@ class AutoResync:
             return await self._resync_all(to_bad_disk)
         if self._is_queued:
             return False
-        ticket, self._is_queued = self._queue.enqueue(), True
+        ticket = self._queue.enqueue()
+        self._is_queued = True
         try:
             try:
                 await ticket.wait()
@@ -273,7 +275,8 @@ def _make_request(replica: Replica, group: bool) -> PairRequest:
 
     If a local disk has failed and the peer has all data, the request hands the P-VOL over to the peer instead.
     """
-    serial, epoch = replica.identity.serial, replica.record.committed.epoch
+    serial = replica.identity.serial
+    epoch = replica.record.committed.epoch
     if replica.group.is_yielding:
         return PairRequest(PairVerb.HAND_OVER, serial, epoch, group=group)
     # In a group request, a pair with an interrupted copy uses its complete side, whichever side is named.
@@ -307,7 +310,8 @@ def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:
     """Return True if a resync would discard no acknowledged write of either replica."""
     if pair.handshake.may_peer_still_write:
         return False
-    replica, record = pair.replica, pair.replica.record
+    replica = pair.replica
+    record = pair.replica.record
     if record.committed.empty_at:
         return can_rebuild_peer(record, replica.identity.serial) and pair.handshake.has_peer_caught_up
     source = replica.identity.serial if _resync_source(replica) is Side.P_VOL else replica.identity.peer_serial

@@ -235,7 +235,8 @@ class PairControl:
 
     async def write_once(self, task: ScsiTask, offset_bytes: int, write: Callable[[], Awaitable[None]]) -> None:
         """Call ``write`` for a command that its host must not repeat, and hold it until its outcome is known."""
-        pair, epoch = self.pair, self.epoch
+        pair = self.pair
+        epoch = self.epoch
         await pair.p_vol.local_writes.write_once(task, offset_bytes, write, lambda: pair.last_s_vol_epoch < epoch)
 
     def link_transfer(self, *, from_peer: bool) -> Transfer:
@@ -293,13 +294,15 @@ class PairControl:
 
         ``near`` is True if the host is at this array's site, False if it is at the peer's, and None if unknown.
         """
-        replica, identity = self.replica, self.replica.identity
+        replica = self.replica
+        identity = self.replica.identity
         has_peer_replica = replica.is_connected and replica.role is not PairRole.SMPL
         if (
             replica.is_active_active and has_peer_replica and near is not None
             # Both arrays accept all I/O, so prefer the one at the host's site.
         ):
-            best, other = AccessState.ACTIVE_OPTIMIZED, AccessState.ACTIVE_NON_OPTIMIZED
+            best = AccessState.ACTIVE_OPTIMIZED
+            other = AccessState.ACTIVE_NON_OPTIMIZED
             return (best, other) if near else (other, best)
         return replica.record.alua_state_at(identity.serial), replica.record.alua_state_at(
             identity.peer_serial
@@ -406,7 +409,8 @@ class PairControl:
 
     def describe(self) -> AdvertisedPair:
         """Return the pair as this array advertises it to the peer."""
-        identity, volume = self.replica.identity, self.replica.volume
+        identity = self.replica.identity
+        volume = self.replica.volume
         return AdvertisedPair(
             identity.name,
             identity.ldev,

@@ -153,7 +153,8 @@ class FirstContact:
                     await self._witness.compare_and_swap(self._key, None, self._identity)
                     return
                 if not is_checked:
-                    found, is_checked = await self._witness.read(self._key), True
+                    found = await self._witness.read(self._key)
+                    is_checked = True
                     if found not in (None, self._identity) and not self._has_contact:
                         self._set(Hold.PREDECESSOR)
                         log.warning("%s", self.problem)

@@ -70,7 +70,8 @@ class Growth:
     @property
     def target_bytes(self) -> int:
         """The size that the pair can have: that of the smaller volume, or its current size while it is disconnected."""
-        replica, peer = self._replica, self._pair.handshake.peer_pair
+        replica = self._replica
+        peer = self._pair.handshake.peer_pair
         if peer is None or not replica.is_connected or replica.role is PairRole.SMPL:
             return replica.size_bytes
         return max(replica.size_bytes, min(replica.volume.size_bytes, peer.size_bytes))
@@ -137,12 +138,15 @@ class Growth:
                 elif not await self._try_to_grow(self.target_bytes):
                     await replica.copy.throttle.sleep(RETRY_SECONDS if self.problem else POLL_SECONDS)
         finally:
-            self._task, self.problem, self._logged_problem = None, "", ""
+            self._task = None
+            self.problem = ""
+            self._logged_problem = ""
 
     @property
     def is_possible(self) -> bool:
         """True if the state of the pair lets its leader enlarge it. A restore may write to the added range."""
-        replica, record = self._replica, self._replica.record
+        replica = self._replica
+        record = self._replica.record
         is_settled = replica.state in (PairState.PAIR, PairState.PSUS) and not record.committed.is_joining
         has_fault = record.rolled_back or record.disk_failed or replica.group.is_partitioned
         return replica.is_connected and is_settled and not (has_fault or replica.hooks.is_busy())
@@ -153,7 +157,8 @@ class Growth:
     async def _try_to_grow(self, size_bytes: int) -> bool:
         """Make the range up to ``size_bytes`` equal on both volumes, and commit that size. Return False to retry."""
         replica = self._replica
-        self._epoch, self.copied_to = replica.record.committed.epoch, replica.size_bytes
+        self._epoch = replica.record.committed.epoch
+        self.copied_to = replica.size_bytes
         self._connection = replica.peer.pair
         try:
             while self.copied_to < size_bytes:
@@ -203,7 +208,8 @@ class Growth:
 
     async def _copy_hole(self, end: int) -> None:
         """Deallocate those parts of a local hole that the S-VOL has allocated."""
-        replica, flags = self._replica, WriteFlag.GROWTH | WriteFlag.ZEROS
+        replica = self._replica
+        flags = WriteFlag.GROWTH | WriteFlag.ZEROS
         while self.copied_to < end:
             self._check_unchanged()
             peer_holes, reached = await find_peer_holes(replica, self.copied_to, end, WriteFlag.GROWTH)

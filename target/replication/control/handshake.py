@@ -63,7 +63,8 @@ class Handshake:
     @property
     def may_differ_in_group(self) -> bool:
         """True if the arrays have the pair in different consistency groups, or may have before the next frame."""
-        replica, peer = self._replica, self.peer_pair
+        replica = self._replica
+        peer = self.peer_pair
         groups = {each.group for each in (replica.settings, replica.record.prepared_settings) if each is not None}
         if peer is None:
             return False
@@ -78,13 +79,15 @@ class Handshake:
         pair, or if the volumes of an existing pair no longer match.
         """
         replica = self._replica
-        self.peer_pair, self.reject_reason = advertised, ""
+        self.peer_pair = advertised
+        self.reject_reason = ""
         if advertised is None:
             return
         if difference := self.volume_mismatch:
             log.warning("pair %s: %s", replica.identity.name, self.problem)
             if replica.state is not PairState.SMPL:  # the volumes matched when the pair was created
-                self.peer_pair, self.reject_reason = None, difference
+                self.peer_pair = None
+                self.reject_reason = difference
 
     def on_advertised(self, advertised: AdvertisedPair) -> None:
         """Take the size and settings of the peer's volume from a new description, without repeating the handshake."""
@@ -107,7 +110,8 @@ class Handshake:
     def continue_from(self, before: "Handshake") -> None:
         """Move the connection from the predecessor ``before`` to this replica, without a new handshake."""
         peer = before._replica.peer
-        self.peer_pair, self._peer_epoch = before.peer_pair, before._peer_epoch
+        self.peer_pair = before.peer_pair
+        self._peer_epoch = before._peer_epoch
         self._replica.peer.on_connected(peer.pair, PairState.PSUE if peer.is_suspended else PairState.PAIR)
         before.on_link_down()
 
@@ -133,10 +137,12 @@ class Handshake:
 
         Only a new pair needs equal sizes and read modes. Afterwards its epoch has both, and a volume may be larger.
         """
-        replica, peer = self._replica, self.peer_pair
+        replica = self._replica
+        peer = self.peer_pair
         if peer is None:
             return ""
-        volume, identity = replica.volume, replica.identity
+        volume = replica.volume
+        identity = replica.identity
         physical = identity.physical_block_length or volume.block_length
         required = replica.record.required_bytes
         sizes = (required, min(required, peer.size_bytes)) if required else (volume.size_bytes, peer.size_bytes)
@@ -172,7 +178,8 @@ class Handshake:
         Does nothing unless the peer has advertised the pair. The peer acts only once it has the whole batch, of which
         ``statuses_left`` frames are yet to be sent.
         """
-        replica, advertised = self._replica, self.peer_pair
+        replica = self._replica
+        advertised = self.peer_pair
         if advertised is None:
             return
         committed = replica.record.committed
@@ -192,7 +199,9 @@ class Handshake:
 
     def _health_flags(self) -> PeerStatusFlag:
         """Return the flags that report rolled-back replicas and failed or recovered disks."""
-        record, identity, flags = self._replica.record, self._replica.identity, PeerStatusFlag.NONE
+        record = self._replica.record
+        identity = self._replica.identity
+        flags = PeerStatusFlag.NONE
         if identity.serial in record.rolled_back:
             flags |= PeerStatusFlag.SENDER_ROLLED_BACK
         if identity.peer_serial in record.rolled_back:
@@ -222,7 +231,8 @@ class Handshake:
 
         The caller holds ``change_lock``.
         """
-        replica, health_flags = self._replica, status.rollback_flags
+        replica = self._replica
+        health_flags = status.rollback_flags
         if status.stale_hosts:
             replica.hooks.on_stale_hosts(status.stale_hosts)
         if status.committed.epoch != replica.record.committed.epoch:
@@ -285,10 +295,12 @@ class Handshake:
         Otherwise the pair stays disconnected, so that no host reaches the larger replica through the smaller one. The
         caller holds ``change_lock``.
         """
-        replica, peer = self._replica, self.peer_pair
+        replica = self._replica
+        peer = self.peer_pair
         if peer is None:
             return True
-        self.reject_reason, size_bytes = "", max(replica.record.grown_bytes, status.grown_bytes)
+        self.reject_reason = ""
+        size_bytes = max(replica.record.grown_bytes, status.grown_bytes)
         if not size_bytes or replica.state not in SUSPENDED_STATES:
             return True
         if min(replica.volume.size_bytes, peer.size_bytes) < size_bytes:
@@ -335,7 +347,8 @@ class Handshake:
         operator.
         """
         replica = self._replica
-        local_epoch, peer_epoch = replica.record.committed, status.committed
+        local_epoch = replica.record.committed
+        peer_epoch = status.committed
         peer_is_superseded = local_epoch.superseded == replica.identity.peer_serial
         has_own_writes = peer_is_superseded and peer_epoch.epoch <= local_epoch.epoch and status.has_unmirrored_writes
         replica.peer.note_superseded_writes(has_any=has_own_writes)

@@ -129,7 +129,8 @@ class LuSync:
         If the pair was deleted, discard the values received from the peer.
         """
         if self._replica.role is PairRole.SMPL:
-            self.is_current, self._peer_state = False, None
+            self.is_current = False
+            self._peer_state = None
         elif not self.is_current:
             self.on_connected()
 
@@ -155,7 +156,8 @@ class LuSync:
 
         Values that were set since an array started win over startup defaults. In a tie, the P-VOL's values win.
         """
-        peer_state, replica = self._peer_state, self._replica
+        peer_state = self._peer_state
+        replica = self._replica
         if peer_state is None or replica.role is PairRole.SMPL:
             return
         peer_wins = (

@@ -67,7 +67,8 @@ class PeerStatus:
         has_extras = len(decode_parts(frame.payload, None)) > 3
         committed, bitmap, reservations, *rest = decode_parts(frame.payload, 3 + has_extras)
         flags = frame.status_flags
-        written, nothing_prepared = PeerStatusFlag.WRITTEN in flags, PeerStatusFlag.NOTHING_PREPARED in flags
+        written = PeerStatusFlag.WRITTEN in flags
+        nothing_prepared = PeerStatusFlag.NOTHING_PREPARED in flags
         fields = (
             decode_payload(PairEpoch, committed, "the peer's pair epoch"),
             _decode_state(frame.pair_state),

@@ -72,7 +72,8 @@ class Pair:
         if self.replica.role is PairRole.S_VOL:
             self.last_s_vol_epoch = value.epoch
         if self.replica.wwid != self._wwid:
-            self._wwid, self.last_wwid_epoch = self.replica.wwid, value.epoch
+            self._wwid = self.replica.wwid
+            self.last_wwid_epoch = value.epoch
         if value.state is PairState.COPY:
             self.replica.peer.note_superseded_writes(has_any=False)  # the resync resolves a split brain
         self.resync.start(value)

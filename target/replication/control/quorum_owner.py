@@ -105,7 +105,8 @@ class QuorumOwner:
         """
         self.arming.challenge()
         replica = self._replica
-        prepared, committed = replica.record.prepared, replica.record.committed
+        prepared = replica.record.prepared
+        committed = replica.record.committed
         claimant = prepared.owner if prepared is not None else None
         if claimant is not None and claimant != committed.owner and claimant.serial == replica.identity.serial:
             replica.saving.withdraw_claim(claimant.nexus)

@@ -90,7 +90,8 @@ class Reconnection:
         self._peer_statuses[name] = status
         if not is_last:
             return
-        statuses, self._peer_statuses = self._peer_statuses, {}
+        statuses = self._peer_statuses
+        self._peer_statuses = {}
         pairs = {name: pair for name, pair in self._pairs.items() if name in statuses}
         pairs = {name: pair for name, pair in pairs.items() if pair.handshake.peer_pair is not None}
         async with self._replicas.lock_and_quiesce(pairs):
@@ -126,7 +127,8 @@ class Reconnection:
                 and pair.replica.has_unmirrored_writes
             ):
                 await pair.replica.save_ahead(pair.replica.identity.serial)
-        records, identity = self._replicas.records(agreed), next(iter(self._replicas.values())).identity
+        records = self._replicas.records(agreed)
+        identity = next(iter(self._replicas.values())).identity
         serials = identity.serial, identity.peer_serial
         catch_up = plan_catch_up(
             records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}

@@ -133,7 +133,8 @@ class Replacement:
         Returns the request to execute, when the pair has connected or after a timeout. The acceptance advances the
         epoch, so the expected one is checked before it. Raises PairRefused or VolumeError.
         """
-        replica, deadline = control.replica, self._clock() + REPLACEMENT_WAIT_SECONDS
+        replica = control.replica
+        deadline = self._clock() + REPLACEMENT_WAIT_SECONDS
         is_rebuild = self.has_candidate or replica.record.committed.empty_at == self._serials[1]
         if not is_rebuild or replica.role is PairRole.SMPL:
             return request

@@ -158,7 +158,8 @@ class Requests:
         follow = follow or is_swap_in_pair(replica.record, request)
         follow = follow or (request.verb is PairVerb.TAKEOVER and replica.identity.is_active_active)
         scope = self._replicas if request.group or follow else {replica.identity.name: replica}
-        images, number = self._replicas.images, replica.record.image
+        images = self._replicas.images
+        number = replica.record.image
         if (
             scope is not self._replicas
             and images is not None
@@ -225,7 +226,9 @@ class Requests:
         """
         if not all(name in self._replicas for name in names):
             raise PairRefused(Refusal.BUSY)  # a pair has just left the group
-        replica, request, replicas = change.replica, change.request, [self._replicas[name] for name in names]
+        replica = change.replica
+        request = change.request
+        replicas = [self._replicas[name] for name in names]
         self._check_connected(names)
         # Quiesce the S-VOLs first: the resync source must not change while the swap is being committed.
         quiesced = self._replicas.quiesce(names)
@@ -253,7 +256,8 @@ class Requests:
         request, written = decode_request(frame.payload)
         replica = self._replicas[addressed]
         if request.serial != replica.identity.peer_serial or request.verb is PairVerb.TAKEOVER:
-            verb, sender = request.verb.describe(replica.sites), replica.sites.of(request.serial)
+            verb = request.verb.describe(replica.sites)
+            sender = replica.sites.of(request.serial)
             raise RemoteProtocolError(f"invalid forwarded request: {verb} from {sender}", 0)
         change = self._make_change(replica, request, written)
         try:
@@ -266,7 +270,8 @@ class Requests:
     # Requests that this array leads
 
     async def _lead(self, change: _Change) -> int:
-        replica, request = change.replica, change.request
+        replica = change.replica
+        request = change.request
         try:
             return await self._wait(create_task(self._lock_and_commit(change)), COMMIT_TIMEOUT_SECONDS, request)
         except PairRefused as error:
@@ -281,7 +286,8 @@ class Requests:
             raise
 
     async def _lock_and_commit(self, change: _Change) -> int:
-        replica, request = change.replica, change.request
+        replica = change.replica
+        request = change.request
         self._check_in_group(replica)
         if self._is_forced(change):
             self._replicas.wake_waiters()
@@ -314,7 +320,8 @@ class Requests:
         """
         await self._resolve_in_doubt(led)
         self._check_in_group(change.replica)
-        names, epochs = change.names, self._next_epochs(change)
+        names = change.names
+        epochs = self._next_epochs(change)
         if not all(name in led and self._replicas[name].is_leader for name in epochs):
             self._find_leader(epochs)
             raise PairRefused(Refusal.BUSY)
@@ -388,7 +395,8 @@ class Requests:
         Raises PairRefused for any other request. This is safe because no other host can win without this array's vote.
         The owner's new epoch is saved as prepared, which blocks any other vote, and commits after the reconnection.
         """
-        committed, request = change.replica.record.committed, change.request
+        committed = change.replica.record.committed
+        request = change.request
         if (
             not committed.is_owned_by(request.serial, request.claim)
             or epochs[change.pair_name].owner != committed.owner
@@ -495,12 +503,14 @@ class Requests:
                 raise result
 
     async def _check_can_pair(self, pair: Pair, value: PairEpoch, is_forced: bool) -> None:
-        replica, peer = pair.replica, pair.replica.peer.pair
+        replica = pair.replica
+        peer = pair.replica.peer.pair
         if difference := pair.handshake.volume_mismatch:
             raise PairRefused(Refusal.VOLUMES_DIFFER, difference)
         if peer is None:
             raise PairRefused(Refusal.PEER_UNREACHABLE)
-        p_vol_here, both_are_sources = value.p_serial == replica.identity.serial, value.state is PairState.PAIR
+        p_vol_here = value.p_serial == replica.identity.serial
+        both_are_sources = value.state is PairState.PAIR
         check_pairable(replica, is_source=p_vol_here or both_are_sources, is_forced=is_forced)
         flags = ReadyFlag.IS_SOURCE if both_are_sources or not p_vol_here else ReadyFlag.NONE
         flags |= ReadyFlag.FORCED if is_forced else ReadyFlag.NONE
@@ -539,7 +549,8 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
 
 
 def _forced_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
-    identity, number = replica.identity, replica.next_standalone_epoch
+    identity = replica.identity
+    number = replica.next_standalone_epoch
     serials = identity.serial, identity.peer_serial
     return make_forced_epoch(replica.record, value, number, serials, active_active=identity.is_active_active)
 

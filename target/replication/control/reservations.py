@@ -210,8 +210,10 @@ class PairReservations:
         On an active/active pair, a PR OUT that a failure leaves in doubt is held until its outcome is known, because a
         repeated REGISTER or PREEMPT would conflict with its own effect. Raises OutcomeUnknown if that fails.
         """
-        replica, key = self._replica, (request.requester, request.tag)
-        leads, version = replica.is_leader, self.record.committed.version
+        replica = self._replica
+        key = (request.requester, request.tag)
+        leads = replica.is_leader
+        version = self.record.committed.version
         self._local_requests[key] = None
         try:
             return await (self._lead(request, aborted) if leads else self._forward(request, aborted))
@@ -268,7 +270,8 @@ class PairReservations:
 
         Return None for RESERVATION CONFLICT.
         """
-        committed, action = self.record.committed, request.service_action
+        committed = self.record.committed
+        action = request.service_action
         if committed.state.scsi2_holder is not None and not isinstance(action, Scsi2Action):
             return None  # PR OUT conflicts with a SCSI-2 reservation even for its holder (SPC-2 5.5.1)
         if action is Scsi2Action.END and request.tag != committed.number:
@@ -298,7 +301,9 @@ class PairReservations:
 
     async def _lead(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         """Commit a PR OUT request as the pair's leader, one at a time. Return True for GOOD, False for a conflict."""
-        replica, unit, lost = self._replica, self.unit, None
+        replica = self._replica
+        unit = self.unit
+        lost = None
         async with replica.change_lock:
             if not replica.is_leader or replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.BUSY)
@@ -337,7 +342,8 @@ class PairReservations:
 
         If the request changes nothing, the returned proposal contains the update that is already committed.
         """
-        committed, change = self.record.committed, self._evaluate(request)
+        committed = self.record.committed
+        change = self._evaluate(request)
         if change is None:
             return None
         aborts = change.preempted if request.service_action is PrOutAction.PREEMPT_AND_ABORT else frozenset()
@@ -394,7 +400,8 @@ class PairReservations:
 
         The caller holds ``change_lock``. Raises PairRefused if the update stays in doubt.
         """
-        proposal, replica = self.record.prepared, self._replica
+        proposal = self.record.prepared
+        replica = self._replica
         if proposal is None:
             return
         if not replica.is_leader or not (replica.is_connected or self._can_commit_alone):
@@ -541,7 +548,8 @@ class PairReservations:
         after a takeover, when the state of the array that took over always wins. If this array is no longer the leader,
         its prepared update is aborted. The caller holds ``change_lock``. Raises VolumeError.
         """
-        replica, committed = self._replica, self._replica.record.committed
+        replica = self._replica
+        committed = self._replica.record.committed
         peer_update = decode_payload(ReservationUpdate, encoded, "the peer's reservation update")
         if (
             epoch != committed.epoch
@@ -563,7 +571,8 @@ class PairReservations:
         If this array had prepared ``update``, its recorded side effects are applied. Otherwise they are inferred:
         nexuses that have lost their registration get a unit attention, and their commands are aborted.
         """
-        old, prepared = self.record.committed.state, self.record.prepared
+        old = self.record.committed.state
+        prepared = self.record.prepared
         if self.record.committed == update and prepared is None:
             return
         if prepared is not None and prepared.update == update:
@@ -625,7 +634,8 @@ class PairReservations:
 
     def _find_reserve_holder(self) -> Owner | None:
         """Return the holder of the committed SCSI-2 reservation, with the port number that it has at its own array."""
-        holder, identity = self.record.committed.state.scsi2_holder, self._replica.identity
+        holder = self.record.committed.state.scsi2_holder
+        identity = self._replica.identity
         if holder is None:
             return None
         offset = holder.target_port & SECOND_ARRAY_PORT_OFFSET

@@ -36,7 +36,8 @@ class ReserveHolder:
     def __init__(
         self, replica: Replica, reservations: PairReservations, tasks: BackgroundTasks, wait_for: WaitWithTimeout[Any]
     ) -> None:
-        self._name, self._sites = replica.identity.name, replica.sites
+        self._name = replica.identity.name
+        self._sites = replica.sites
         self._reservations = reservations
         self._tasks = tasks
         self._wait_for = wait_for

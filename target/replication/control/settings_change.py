@@ -98,13 +98,15 @@ class SettingsChange:
 
     def _is_commit_due(self) -> bool:
         """Return True at the leader if both arrays are configured with the same settings, which are not in force."""
-        replica, peer = self._replica, self._pair.handshake.peer_pair
+        replica = self._replica
+        peer = self._pair.handshake.peer_pair
         is_agreed = peer is not None and peer.settings == replica.identity.settings
         return is_agreed and replica.is_leader and replica.settings != replica.identity.settings
 
     def _can_commit(self) -> bool:
         """Return True if the state of the pair allows the commit. A resync image ties the pair to its group."""
-        replica, record = self._replica, self._replica.record
+        replica = self._replica
+        record = self._replica.record
         is_settled = replica.state is PairState.PAIR and replica.is_connected and not record.image
         is_settled = is_settled and self.can_enter(replica.identity.group)
         return is_settled and not (record.disk_failed or replica.group.is_partitioned or replica.is_leaving_group)

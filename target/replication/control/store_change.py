@@ -31,7 +31,9 @@ _TRANSIENT_REFUSALS = (
 
 def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
     """Return why ``replica`` cannot be the source for a new store at the peer, as a predicate, or "" if it can."""
-    record, serial, prepared = replica.record, replica.identity.serial, replica.record.prepared
+    record = replica.record
+    serial = replica.identity.serial
+    prepared = replica.record.prepared
     if replica.role is PairRole.SMPL:
         return "is not paired"
     if replica.is_rolled_back or is_copy_target(record, replica.role):
@@ -68,7 +70,8 @@ async def locked_for_store_change(control: PairControl, *, force: bool) -> Async
 
     The caller holds off the local hosts. Raises UserError, or VolumeError if the record cannot be saved.
     """
-    replica, name = control.replica, control.replica.identity.name
+    replica = control.replica
+    name = control.replica.identity.name
     acquiring = create_task(replica.change_lock.acquire())
     try:
         await control.group.wait_for(acquiring, 2 * COMMIT_TIMEOUT_SECONDS)

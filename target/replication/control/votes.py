@@ -246,7 +246,8 @@ class Votes:
 
         Return True if it is committed, now or earlier.
         """
-        epochs, replicas = proposal.epochs, [self._replicas[name] for name in proposal.epochs]
+        epochs = proposal.epochs
+        replicas = [self._replicas[name] for name in proposal.epochs]
         if any(replica.peer.pair is None for replica in replicas):
             return False  # without a handshake, the proposal may build on an epoch that this replica lacks
         if any(
@@ -254,7 +255,8 @@ class Votes:
             for name, replica in zip(epochs, replicas, strict=True)
         ):
             return False  # a stalled write would block the commit, or complete in the new epoch
-        identity, records = replicas[0].identity, self._replicas.records(epochs)
+        identity = replicas[0].identity
+        records = self._replicas.records(epochs)
         serials = identity.serial, identity.peer_serial
         reply = evaluate_proposal(records, epochs, proposal.previous, identity.peer_serial, serials)
         if reply is ProposalVerdict.COMMIT:

@@ -22,7 +22,8 @@ class AtomicWrites:
 
     async def apply(self, offset_bytes: int, data: Buffer) -> None:
         """Write durably to the local volume, and atomically if it supports that. Raises VolumeError."""
-        replica, self.is_in_use = self._replica, True
+        replica = self._replica
+        self.is_in_use = True
         held = await self._lock.acquire_exclusive(offset_bytes, offset_bytes + len(data))
         try:
             if replica.identity.has_atomic_writes:

@@ -144,20 +144,24 @@ async def _read_allocated(
     replica: Replica, extents: Extents, flags: DigestFlag
 ) -> tuple[Sequence[tuple[int, Buffer]], Extents]:
     """Return the offset and data of the allocated parts of ``extents``, and the parts that a resync cannot read."""
-    is_resync, is_p_vol = DigestFlag.RESYNC in flags, replica.role is PairRole.P_VOL
+    is_resync = DigestFlag.RESYNC in flags
+    is_p_vol = replica.role is PairRole.P_VOL
     # In PAIR, the pair can fail over from a stalled P-VOL. The link times out the reads of an S-VOL.
     disk = replica.watched_disk if is_p_vol and not is_resync else replica.volume
     if isinstance(disk, ScannableVolume):
         is_target = is_p_vol is (replica.record.committed.source is Side.S_VOL)
         with suppress(MediumFailure):  # the reads below locate the error
             return await disk.read_allocated(extents, is_uncached=is_target and DigestFlag.UNCACHED in flags), ()
-    allocated, position, end = list[tuple[int, int]](), extents[0][0], extents[-1][1]
+    allocated: list[tuple[int, int]] = []
+    position = extents[0][0]
+    end = extents[-1][1]
     while position < end:
         for extent in await disk.block_status(position, end - position):
             position = extent.offset_bytes + extent.length_bytes
             if extent.is_mapped:
                 allocated.append((extent.offset_bytes & -BLOCK_BYTES, position + -position % BLOCK_BYTES))
-    pieces, unreadable = list[tuple[int, Buffer]](), list[tuple[int, int]]()
+    pieces: list[tuple[int, Buffer]] = []
+    unreadable: list[tuple[int, int]] = []
     for start, end in _split_reads(intersect_extents(extents, merge_extents(allocated))):
         try:
             pieces.append((start, await disk.read(start, end - start)))

@@ -110,7 +110,8 @@ class ConfirmedReads:
         automatically. The extents must also have no write in flight. With leases the P-VOL is written first, so it
         could otherwise return data that the S-VOL does not have yet.
         """
-        replica, heartbeat = self._replica, self._replica.peer.heartbeat
+        replica = self._replica
+        heartbeat = self._replica.peer.heartbeat
         if (
             not replica.can_read_by_lease
             or heartbeat is None
@@ -205,7 +206,8 @@ async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
             replica.change_lock
         ):  # wait until the peer's newer epoch is saved here, or the peer would retry at once
             pass
-    lock, extents = replica.range_lock, decode_extents(frame.payload) if frame.payload else ()
+    lock = replica.range_lock
+    extents = decode_extents(frame.payload) if frame.payload else ()
     for extent in () if lock.is_free(extents) else extents:
         lock.release(await lock.acquire(*extent))
     # Check the state last, because it may have changed during the waits.

@@ -229,7 +229,8 @@ class CommandForwarder:
         The reply is sent when the last write completes, normally after this method has returned. Waiting in a task
         would make a single write about 7 % slower.
         """
-        replica, unit = self._replica, self._unit
+        replica = self._replica
+        unit = self._unit
         number, reservation_version, writes = ForwardedBatch.decode(frame.payload, frame.write_count)
         if frame.epoch > replica.record.committed.epoch:
             await self._wait_for_growth()
@@ -244,7 +245,8 @@ class CommandForwarder:
             return
         refer = partial(self._refer_to_kept, self._link_losses, frame.epoch, number)
         start = partial(self._p_vol.submit_writes, writes, kept=partial(refer, 0, len(writes)))
-        done, fua = partial(self._on_writes_done, frame.request, size), frame.flags & _FUA != 0
+        done = partial(self._on_writes_done, frame.request, size)
+        fua = frame.flags & _FUA != 0
         if not unit.submit_writes(writes, start, done, fua=fua):
             done(await unit.execute_writes(writes, partial(self._write, writes, refer), fua=fua))
 
@@ -252,7 +254,8 @@ class CommandForwarder:
         self, writes: Sequence[tuple[int, Buffer]], refer: Callable[[int, int], bytes], index: int, fua: bool
     ) -> None:
         """Execute write ``index`` of a forwarded batch on the P-VOL's general path."""
-        gate, (offset, data) = self._replica.host_gate, writes[index]
+        gate = self._replica.host_gate
+        offset, data = writes[index]
         kept: KeptData = partial(refer, index, 1)
         await gate.enter()
         try:
@@ -288,7 +291,8 @@ class CommandForwarder:
         The peer may have committed a larger size that is only prepared here.
         """
         replica = self._replica
-        block_length, size_bytes = replica.volume.block_length, max(replica.record.required_bytes, replica.size_bytes)
+        block_length = replica.volume.block_length
+        size_bytes = max(replica.record.required_bytes, replica.size_bytes)
         for offset, data in writes:
             length = len(data)
             if offset % block_length or length % block_length or not offset < offset + length <= size_bytes:

@@ -29,7 +29,9 @@ from target.runtime.inflight_limit import InflightLimit
 _OUTGOING_LIMITS = 128, 8 << 20
 """Commands or batches, and data bytes, in flight per pair, so that one slow disk does not block other pairs."""
 _BATCH_NUMBER_MODULUS: Final = 1 << 32
-_DONE, _FUA = int(Answer.DONE), int(WriteFlag.FUA)  # enum operations are slow in Python 3.11
+# enum operations are slow in Python 3.11
+_DONE = int(Answer.DONE)
+_FUA = int(WriteFlag.FUA)
 _FORWARD_WRITES: Final = FrameType.FORWARD_WRITES
 _APPLIED: Final = Frame(FrameType.ANSWER)
 """The reply that is generated locally once both replicas have all writes of a batch."""

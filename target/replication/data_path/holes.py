@@ -25,7 +25,8 @@ async def find_holes(volume: Volume | DiskWatchdog, start: int, end: int) -> tup
 
     That offset is after ``start``, and at most ``end``. Raises VolumeError.
     """
-    holes, scanned = list[tuple[int, int]](), 0
+    holes: list[tuple[int, int]] = []
+    scanned = 0
     while start < end and scanned < MAX_SCANNED_EXTENTS:
         extents = await volume.block_status(start, end - start)
         holes += ((each.offset_bytes, each.offset_bytes + each.length_bytes) for each in extents if not each.is_mapped)
@@ -69,7 +70,8 @@ async def find_common_holes(replica: Replica, disk: Volume | DiskWatchdog, start
 
 async def send_sparse(replica: Replica, offset_bytes: int, data: Buffer, flags: int = 0) -> int:
     """Write ``data`` to the S-VOL, and deallocate its zero regions there. Return the bytes sent. Raises LinkDown."""
-    view, frames = memoryview(data), []
+    view = memoryview(data)
+    frames = []
     for run, is_zero in split_at_zeros(find_zero_mask(data), len(data)):
         payload = b"" if is_zero else data if len(run) == len(data) else view[run.start : run.stop]
         kind = flags | WriteFlag.ZEROS if is_zero else flags

@@ -52,10 +52,17 @@ from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.batching import Batcher
 
 # Enum operations are slow in Python 3.11.
-_ZEROS, _FUA, _STALE = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(StateFlag.STALE)
-_ATOMIC, _ALLOCATE, _OF_FORWARDED_COMMAND = int(WriteFlag.ATOMIC), int(WriteFlag.ALLOCATE), int(WriteFlag.FORWARDED)
+_ZEROS = int(WriteFlag.ZEROS)
+_FUA = int(WriteFlag.FUA)
+_STALE = int(StateFlag.STALE)
+_ATOMIC = int(WriteFlag.ATOMIC)
+_ALLOCATE = int(WriteFlag.ALLOCATE)
+_OF_FORWARDED_COMMAND = int(WriteFlag.FORWARDED)
 _DONE = int(Answer.DONE)
-_WRITE, _WRITES, _FORWARDED, _FLUSH = FrameType.WRITE, FrameType.WRITES, FrameType.FORWARDED, FrameType.FLUSH
+_WRITE = FrameType.WRITE
+_WRITES = FrameType.WRITES
+_FORWARDED = FrameType.FORWARDED
+_FLUSH = FrameType.FLUSH
 
 MAX_BATCH_BYTES: Final = 128 << 10
 """The size up to which the writes of several sessions are combined. The peer applies one batch during the next."""
@@ -154,7 +161,10 @@ class PrimaryVolume:
         Return False if they would have to wait for a pair change or a range lock, or if they overlap each other. While
         other I/O is in flight, small batches of one event-loop iteration are combined.
         """
-        replica, gate, extents, length = self._replica, self._replica.host_gate, [], 0
+        replica = self._replica
+        gate = self._replica.host_gate
+        extents = []
+        length = 0
         for offset, data in writes:
             extents.append((offset, size := len(data)))
             length += size
@@ -174,7 +184,8 @@ class PrimaryVolume:
             earlier, callbacks = self._collected
             fits = earlier.length_bytes + batch.length_bytes <= MAX_BATCH_BYTES and earlier.flags == batch.flags
             if fits and len(earlier.writes) + len(batch.writes) <= MAX_WRITES_PER_FRAME:
-                earlier.writes, earlier.extents = [*earlier.writes, *batch.writes], [*earlier.extents, *batch.extents]
+                earlier.writes = [*earlier.writes, *batch.writes]
+                earlier.extents = [*earlier.extents, *batch.extents]
                 earlier.length_bytes += batch.length_bytes
                 callbacks.append(done)
                 return
@@ -185,7 +196,8 @@ class PrimaryVolume:
 
     def _start_collected(self) -> None:
         if self._collected is not None:
-            (batch, callbacks), self._collected = self._collected, None
+            batch, callbacks = self._collected
+            self._collected = None
             eager.run(self._apply(batch), self._tasks, partial(self._on_applied, callbacks))
 
     def _on_applied(self, callbacks: Sequence[_Done], error: Exception | None) -> None:
@@ -223,7 +235,8 @@ class PrimaryVolume:
 
     async def _apply(self, batch: _Batch) -> None:
         """Apply ``batch`` to the P-VOL and, while mirroring, to the S-VOL. Then release its range lock."""
-        replica, clean = self._replica, self._replica.saving.clean
+        replica = self._replica
+        clean = self._replica.saving.clean
         clean.begin_write()
         try:
             if clean.may_be_set:
@@ -277,7 +290,8 @@ class PrimaryVolume:
         replica = self._replica
         async with self._checkpoint_lock:
             clock = replica.copy.throttle.clock
-            started_at, is_flushed = clock(), False
+            started_at = clock()
+            is_flushed = False
             replica.dirty.begin_checkpoint()
             try:
                 with suppress(VolumeError):  # the failed flush has already suspended the pair
@@ -343,7 +357,9 @@ class PrimaryVolume:
         If either replica fails, mark the regions out of sync and suspend the pair. After a failure of the peer, the
         batch still succeeds if the P-VOL may acknowledge it alone.
         """
-        replica, dirty, regions = self._replica, self._replica.dirty, _list_regions(batch.extents)
+        replica = self._replica
+        dirty = self._replica.dirty
+        regions = _list_regions(batch.extents)
         if not dirty.try_begin_write(regions):
             await dirty.begin_write(regions)
         dirty.count_written(batch.length_bytes)
@@ -381,7 +397,8 @@ class PrimaryVolume:
 
     def _send(self, batch: _Batch) -> Awaitable[Frame]:
         """Send ``batch`` to the peer, or only a reference to the data that the peer has kept. Return the reply."""
-        replica, (offset, length) = self._replica, batch.extents[0]
+        replica = self._replica
+        offset, length = batch.extents[0]
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
         flags = batch.flags | _FUA if not replica.is_stable and replica.is_fetching else batch.flags
@@ -465,7 +482,8 @@ class PrimaryVolume:
 
         Regions that another task has already copied are left alone. Return the offsets of the unreadable blocks.
         """
-        replica, dirty = self._replica, self._replica.dirty
+        replica = self._replica
+        dirty = self._replica.dirty
         held = await replica.range_lock.acquire(run.start * REGION_BYTES, len(run) * REGION_BYTES)
         try:
             missing = [region for region in run if dirty.is_out_of_sync(region)]
@@ -486,7 +504,8 @@ class PrimaryVolume:
 
     async def _fetch_differences(self, regions: Sequence[int]) -> list[int]:
         """Compare the locked ``regions``, and fetch the blocks that differ. Return the offsets of unreadable blocks."""
-        replica, skipped = self._replica, list[int]()
+        replica = self._replica
+        skipped: list[int] = []
         for _, group in groupby(regions, lambda region: region // SPAN_REGIONS):
             span = list(group)
             try:
@@ -509,7 +528,8 @@ class PrimaryVolume:
             raise NotReady(f"the region is only on the secondary, which is unreachable: {error}") from None
         if reply.flags == Answer.UNREADABLE:
             raise SourceUnreadable(_PEER_CANNOT_READ)
-        runs, data = split_at_zeros(reply.zero_mask, length), memoryview(reply.payload)
+        runs = split_at_zeros(reply.zero_mask, length)
+        data = memoryview(reply.payload)
         if reply.flags != Answer.DONE or len(data) != sum(len(run) for run, is_zero in runs if not is_zero):
             await replica.suspend(f"{replica.sites.peer} failed a read ({reply.answer_name})")
             raise NotReady(f"the region is only on the secondary, and {replica.sites.peer} cannot read it")

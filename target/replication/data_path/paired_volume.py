@@ -33,7 +33,9 @@ from target.volumes.zeroing import write_zeros
 
 T = TypeVar("T")
 _DATA = itemgetter(1)
-_SMPL, _P_VOL = PairRole.SMPL, PairRole.P_VOL  # enum lookups are slow in Python 3.11
+# enum lookups are slow in Python 3.11
+_SMPL = PairRole.SMPL
+_P_VOL = PairRole.P_VOL
 
 
 class PairedVolume:
@@ -87,7 +89,8 @@ class PairedVolume:
 
     def write_now(self, writes: Writes) -> bool:
         """Write without blocking. Only an unpaired (SMPL) volume with no pair change in progress can do that."""
-        replica, gate = self._replica, self._replica.host_gate
+        replica = self._replica
+        gate = self._replica.host_gate
         if replica.role is not _SMPL or self._direct is None or gate.close_count or not replica.is_stable:
             return False
         gate.enter_nowait()
@@ -147,7 +150,8 @@ class PairedVolume:
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
     ) -> bool:
         """Start replicated writes: a P-VOL mirrors them to the peer, and an active/active S-VOL forwards them."""
-        replica, length = self._replica, sum(map(len, map(_DATA, writes)))
+        replica = self._replica
+        length = sum(map(len, map(_DATA, writes)))
         if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(length):
             return False
         writer = self._secondary.forwarded_writes if replica.forwards_writes else self._primary
@@ -200,7 +204,8 @@ class PairedVolume:
         allocate: bool = False,
     ) -> None:
         replica = self._replica
-        admitted, was_paired = replica.record.basis, replica.role is not PairRole.SMPL
+        admitted = replica.record.basis
+        was_paired = replica.role is not PairRole.SMPL
         if replica.host_gate.close_count:
             await replica.host_gate.enter()
         else:

@@ -74,7 +74,8 @@ class ReadBatches:
 
     def _read_uncached(self, batch: _Batch, missing: list[int]) -> bool:
         """Start to read the ``missing`` extents from the disk, under the range lock and the disk watchdog."""
-        watchdog, lock = self._replica.watched_disk, self._replica.range_lock
+        watchdog = self._replica.watched_disk
+        lock = self._replica.range_lock
         extents = [batch.extents[index] for index in missing]
 
         def finish(result: Sequence[Buffer] | Exception) -> None:
@@ -111,7 +112,8 @@ class ReadBatches:
 
     def _confirm(self, batch: _Batch) -> None:
         """Complete a batch whose data has been read, once it is certain that the peer has not taken over."""
-        replica, reads = self._replica, self._confirmed_reads
+        replica = self._replica
+        reads = self._confirmed_reads
         if replica.can_read_locally or (replica.can_read_by_lease and reads.is_covered_by_lease(batch.extents)):
             replica.link.call_soon(partial(self._on_confirmed, batch, True))
         else:

@@ -34,7 +34,8 @@ class ReadRepair:
 
         At the P-VOL, the caller holds the range lock.
         """
-        replica, epoch = self._replica, self._replica.record.committed.epoch
+        replica = self._replica
+        epoch = self._replica.record.committed.epoch
         try:
             return await self._read_local(offset_bytes, length_bytes)
         except VolumeError as error:
@@ -103,7 +104,9 @@ class ReadRepair:
 
         If a pair change is in progress, the request is rejected instead of waiting.
         """
-        replica, offset, length = self._replica, frame.offset_bytes, frame.length_bytes
+        replica = self._replica
+        offset = frame.offset_bytes
+        length = frame.length_bytes
         if (
             replica.host_gate.close_count
             or frame.epoch != replica.record.committed.epoch

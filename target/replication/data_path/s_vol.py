@@ -40,10 +40,14 @@ from target.volumes.zeroing import write_zeros
 log = logging.getLogger("pairvol.pair")
 
 # Enum operations are slow in Python 3.11, and would dominate the cost of a write.
-_ZEROS, _FUA, _OF_FORWARDED_COMMAND = int(WriteFlag.ZEROS), int(WriteFlag.FUA), int(WriteFlag.FORWARDED)
-_WRITES, _FORWARDED = FrameType.WRITES, FrameType.FORWARDED
+_ZEROS = int(WriteFlag.ZEROS)
+_FUA = int(WriteFlag.FUA)
+_OF_FORWARDED_COMMAND = int(WriteFlag.FORWARDED)
+_WRITES = FrameType.WRITES
+_FORWARDED = FrameType.FORWARDED
 
-_GROWTH, _ATOMIC = int(WriteFlag.GROWTH), int(WriteFlag.ATOMIC)
+_GROWTH = int(WriteFlag.GROWTH)
+_ATOMIC = int(WriteFlag.ATOMIC)
 _PROBED_STATES = (PairState.PSUE,)
 _GROWING_STATES = (PairState.PAIR, PairState.PSUS)
 _MAX_INLINE_WRITE_BYTES = 256 << 10
@@ -74,7 +78,8 @@ class SecondaryVolume:
 
         After False, pass the frame to :meth:`receive`, which repeats it; part of it may already have been written.
         """
-        replica, direct = self._replica, self._direct
+        replica = self._replica
+        direct = self._direct
         if (
             direct is None
             or frame.flags
@@ -129,7 +134,8 @@ class SecondaryVolume:
         Large writes are split, unless they have flags. Raises MediumFailure if a write is empty, has the wrong length
         or extends beyond the volume.
         """
-        payload, size_bytes = frame.payload, self._replica.volume.size_bytes
+        payload = frame.payload
+        size_bytes = self._replica.volume.size_bytes
         writes: Sequence[tuple[int, Buffer]]
         if frame.type is _WRITES:
             writes = decode_writes(frame)
@@ -249,7 +255,8 @@ class SecondaryVolume:
         return Frame(FrameType.ANSWER, offset_bytes=int(frame.flags & _ZEROS and has_snapshots(replica.volume)))
 
     async def _apply_write(self, frame: Frame) -> None:
-        volume, fua = self._replica.volume, frame.flags & _FUA != 0
+        volume = self._replica.volume
+        fua = frame.flags & _FUA != 0
         if frame.type is FrameType.WRITE and frame.flags & _ATOMIC:
             await self.atomic_writes.apply(*self._decode_writes(frame)[0])
             return

@@ -28,7 +28,9 @@ class _ProgressFields(TypedDict, total=False):
 
 def build_pair_status(replica: Replica, of_group: Protection | None = None) -> PairStatus:
     """Return the data that REPORT PAIR STATUS reports for ``replica``. ``of_group`` is its group's protection."""
-    identity, committed, owner = replica.identity, replica.record.committed, replica.quorum_owner
+    identity = replica.identity
+    committed = replica.record.committed
+    owner = replica.quorum_owner
     flags = StatusFlag.CONFIGURED
     broken = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
     has_stale_survivor = committed.is_survivor_stale and committed.empty_at == identity.serial
@@ -54,7 +56,8 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
     ):
         if holds:
             flags |= flag
-    size, report = replica.size_bytes, _find_differences(replica)
+    size = replica.size_bytes
+    report = _find_differences(replica)
     differing = size
     if report is not None:
         differing = min(size, report.regions_left * REGION_BYTES + count_bytes(replica.record.mismatches))
@@ -128,7 +131,9 @@ def _reported_state(replica: Replica) -> PairState:
 
 def _progress_fields(replica: Replica) -> _ProgressFields:
     """Return the speed of the running copy or verification, and the result of the latest verification."""
-    verified, copied, now = replica.copy.verify_progress, replica.copy.progress, replica.copy.throttle.clock()
+    verified = replica.copy.verify_progress
+    copied = replica.copy.progress
+    now = replica.copy.throttle.clock()
     status = _ProgressFields(bytes_per_second=0)
     if replica.state is PairState.COPY and copied is not None:
         status["bytes_per_second"] = int(copied.speed.per_second(now))

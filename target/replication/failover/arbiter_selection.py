@@ -141,7 +141,8 @@ class ArbiterSelection:
             return ""
         current = replicas[0].record.committed.arbiter
         is_uniform = all(replica.record.committed.arbiter == current for replica in replicas)
-        usable_here, usable_by_peer = self._witness.is_usable, self._witness.is_usable_by_peer
+        usable_here = self._witness.is_usable
+        usable_by_peer = self._witness.is_usable_by_peer
         if not current and not (usable_here and usable_by_peer) and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
             # Wait for both arrays to reach the witness: an array that has not could not win a tiebreak there.
             self._failed_polls += 1

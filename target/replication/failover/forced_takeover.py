@@ -80,7 +80,8 @@ class ForcedTakeover:
 
         Does nothing if it is already recorded. After a failure, the next call retries.
         """
-        name, committed = replica.identity.name, replica.record.committed
+        name = replica.identity.name
+        committed = replica.record.committed
         # A forced resync also sets is_forced, but has no arbiter.
         if not (committed.is_forced and committed.arbiter) or replica.peer.published_epoch == committed.epoch:
             return
@@ -97,7 +98,9 @@ class ForcedTakeover:
 
     async def _publish_writes(self, replica: Replica) -> None:
         """Record at the witness, once, that this array has acknowledged writes that the peer lacks."""
-        name, serial, logs = replica.identity.name, replica.identity.serial, takeover_logs(replica.record)
+        name = replica.identity.name
+        serial = replica.identity.serial
+        logs = takeover_logs(replica.record)
         if serial not in replica.record.ahead or self._published_writes.get(name) == logs:
             return
         for arbiter in logs:
@@ -107,7 +110,8 @@ class ForcedTakeover:
 
     async def _check_peer_writes(self, replica: Replica) -> None:
         """Record that a suspended replica is stale if the witness shows that the peer has acknowledged writes alone."""
-        identity, record = replica.identity, replica.record
+        identity = replica.identity
+        record = replica.record
         if record.state in MIRRORED_STATES or record.is_known_stale(identity.serial):
             return
         for arbiter in takeover_logs(record):
@@ -135,7 +139,8 @@ class ForcedTakeover:
         """Stop serving hosts if the pair's last forced takeover, as logged at the witness, is the peer's."""
         epoch = replica.record.committed.epoch
         for arbiter in takeover_logs(replica.record):
-            registers, last = _takeover_keys(arbiter, replica.identity.name), ""
+            registers = _takeover_keys(arbiter, replica.identity.name)
+            last = ""
             for number in count(1):
                 found = await self._witness.read(registers(number))
                 if found is None:

@@ -120,7 +120,8 @@ class FailoverMonitor:
         Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
         lost power, groups that had unflushed writes also stop serving hosts (self-fence).
         """
-        is_first_call, has_lost_power = not self._tasks, False
+        is_first_call = not self._tasks
+        has_lost_power = False
         for group in groups:
             if group.tiebreak is None and any(replica.identity.is_active_active for replica in group.replicas.values()):
                 group.replicas.set_isolated(bool(self._self_fencing.reason))
@@ -170,7 +171,8 @@ class FailoverMonitor:
         sent while the link is down either, because the lease grant would only delay a takeover by this array.
         """
         if self._tasks and self._link.is_up:
-            sequence, acknowledged = self._heartbeat.next_sequence(), self._heartbeat.last_received
+            sequence = self._heartbeat.next_sequence()
+            acknowledged = self._heartbeat.last_received
             flags = HeartbeatFlag.WITNESS_REACHABLE if self._witness.is_usable else HeartbeatFlag.NONE
             if self._witness.is_responding:
                 flags |= HeartbeatFlag.WITNESS_RESPONDING

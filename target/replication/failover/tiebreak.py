@@ -119,12 +119,14 @@ class Tiebreak:
 
         From now on, a link loss gets the short link-flap delay before a tiebreak, not the longer delay used at startup.
         """
-        self._result_text, self._grace_seconds = "", LINK_FLAP_SECONDS
+        self._result_text = ""
+        self._grace_seconds = LINK_FLAP_SECONDS
 
     def start(self, reason: str) -> None:
         """Mark the group as partitioned and start the tiebreak, unless one is running or the array is stopping."""
         if self._task is None and not self._is_stopping:
-            self._resolved, self._replicas.is_partitioned = Event(), True
+            self._resolved = Event()
+            self._replicas.is_partitioned = True
             self._task = create_task(self._run(reason))
             self._tasks.add(self._task)
 
@@ -178,7 +180,8 @@ class Tiebreak:
         log.warning(
             "pair %s: tiebreak started: %s; host I/O is held until it is decided", ", ".join(self._replicas), reason
         )
-        grace_seconds, self._grace_seconds = self._grace_seconds, LINK_FLAP_SECONDS
+        grace_seconds = self._grace_seconds
+        self._grace_seconds = LINK_FLAP_SECONDS
         head_start = 0.0 if self._is_preferred() else P_VOL_HEAD_START_SECONDS
         disconnected_seconds = 0.0
         try:
@@ -201,7 +204,8 @@ class Tiebreak:
                 await self._sleep(TIEBREAK_RETRY_SECONDS)
                 disconnected_seconds = 0.0 if connected else disconnected_seconds + TIEBREAK_RETRY_SECONDS
         finally:
-            self._task, self._replicas.is_partitioned = None, False
+            self._task = None
+            self._replicas.is_partitioned = False
             self._resolved.set()
             self._release_waiters()
 
@@ -222,7 +226,8 @@ class Tiebreak:
         recovered or, if the disk returns errors, once the peer's claim ``is_overdue``.
         """
         registers = _required_registers(ready)
-        serial, p_vols = ready[0].identity.serial, any(replica.role is PairRole.P_VOL for replica in ready)
+        serial = ready[0].identity.serial
+        p_vols = any(replica.role is PairRole.P_VOL for replica in ready)
         if not self._can_take_over(ready) or (registers is None and not p_vols):
             await self._replicas.self_fence(ready[0].identity.peer_serial)
             return True

@@ -260,7 +260,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         If a large frame is being received, the first bytes are in its payload buffer. The rest are in the shared
         receive buffer.
         """
-        filled, shared = self._payload_buffer, self._owner.receive_buffer
+        filled = self._payload_buffer
+        shared = self._owner.receive_buffer
         self._traffic.received_bytes += nbytes
         if filled is not None:
             self._link.payload_received(count := min(nbytes, len(filled)))
@@ -268,7 +269,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         events = self._link.receive_data(shared[:nbytes], time.monotonic())
         # First prepare the next receive, which a handoff lets begin. A large payload is probably followed by another
         # one; if only its header is received, that payload too goes into a buffer of its own without a copy.
-        self._has_received, self._payload_buffer = True, self._link.payload_buffer()
+        self._payload_buffer = self._link.payload_buffer()
+        self._has_received = True
         self._next_buffer = self._payload_buffer or (shared if filled is None else shared[:HEADER_LENGTH])
         self._handle(iter([*self._pending_events, *events]))  # some are left if a handler is blocked in disk I/O
         return len(events)
@@ -290,7 +292,8 @@ class LinkConnection(asyncio.BufferedProtocol):
 
         This is not called after a single frame, when an extra read would usually find no data.
         """
-        transport, buffer = self._transport, self._owner.receive_buffer
+        transport = self._transport
+        buffer = self._owner.receive_buffer
         assert transport is not None
         for _ in range(_MAX_READS_PER_WAKEUP - 1):
             if transport.is_closing() or self.is_paused:
@@ -327,7 +330,9 @@ class LinkConnection(asyncio.BufferedProtocol):
         for event in events:
             if self.closed.done():
                 break
-            self._pending_events, self._current_write, self._is_flush_pending = events, None, True
+            self._pending_events = events
+            self._current_write = None
+            self._is_flush_pending = True
             if self._handoff_loop is not None:
                 self._handoff_loop.on_handoff = self._resume_after_handoff
             if isinstance(event, Frame):
@@ -353,7 +358,8 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._flush()
 
     def _dispatch_frame(self, frame: Frame) -> None:
-        owner, kind = self._owner, frame.type
+        owner = self._owner
+        kind = frame.type
         if frame.request and kind not in _PROGRESS_FRAMES:
             self._traffic.received_requests += 1
         if kind in _WRITE_FRAMES and not self.is_congested:
@@ -404,21 +410,24 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def _on_progress_ping(self, ping: Frame) -> None:
         """Restart request timeouts if a PING shows that the peer is still receiving a request over a slow link."""
-        arriving, before = (ping.request, ping.received_bytes), self._request_progress
+        arriving = (ping.request, ping.received_bytes)
+        before = self._request_progress
         self._request_progress = arriving
         if arriving != before and ping.request in self._in_flight:
             self._restart_timeouts(ping.request)
 
     def _restart_timeouts(self, first: int) -> None:
         """Restart the timeout of request ``first`` and of all later requests."""
-        now, later = time.monotonic(), False
+        now = time.monotonic()
+        later = False
         for request, (on_reply, timed_from, sent_at) in self._in_flight.items():
             later = later or request == first
             if later:
                 self._in_flight[request] = on_reply, max(timed_from, now), sent_at
 
     def _check_timeouts(self, now: float) -> None:
-        progress, before = self._link.answer_progress(), self._answer_progress
+        progress = self._link.answer_progress()
+        before = self._answer_progress
         self._answer_progress = progress
         if progress[0] and progress[0] == before[0] and progress[1] > before[1]:
             self._restart_timeouts(next(iter(self._in_flight), 0))  # a long answer on a slow link delays all others
@@ -488,7 +497,8 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     def maybe_resume_reading(self) -> None:
         """Resume reading if the handler count and their payload bytes have fallen below half of their limits."""
-        transport, owner = self._transport, self._owner
+        transport = self._transport
+        owner = self._owner
         if transport is None or transport.is_closing():
             return
         if owner.handler_count < _MAX_HANDLERS // 2 and owner.handler_bytes < _MAX_HANDLER_BYTES // 2:
@@ -518,7 +528,8 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _send_unsent(self) -> None:
         self.is_congested = False
         if self._unsent and self._transport is not None and not self._transport.is_closing():
-            data, self._unsent = self._unsent, []
+            data = self._unsent
+            self._unsent = []
             self._send(self._transport, data)
         self._backlog.set_unsent_bytes(self._unsent_bytes() if self.is_congested else 0)
 
@@ -570,7 +581,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         """Send the queued data and close the connection. Requests in flight fail with LinkDown."""
         self._close_reason = reason
         if self._transport is not None and not self._transport.is_closing():
-            unsent, self._unsent = self._unsent, []
+            unsent = self._unsent
+            self._unsent = []
             self._transport.write(b"".join(unsent + self._take_data()))
             self._transport.close()
             if self._transport.get_write_buffer_size():  # otherwise a peer that never reads keeps the socket open
@@ -586,7 +598,8 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._sniffing.cancel()
         if self._timer is not None:
             self._timer.cancel()
-        waiting, self._in_flight = self._in_flight, {}
+        waiting = self._in_flight
+        self._in_flight = {}
         for on_reply, _, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
             self._loop.call_soon(on_reply, LinkDown(self.close_reason))
         if not (self.is_established or self._is_probe):
@@ -596,7 +609,8 @@ class LinkConnection(asyncio.BufferedProtocol):
 
 def _pop_chunk(buffers: list[Buffer]) -> list[Buffer]:
     """Remove and return up to ``_TRANSPORT_CHUNK_BYTES`` bytes from the front of ``buffers``."""
-    left, taken = _TRANSPORT_CHUNK_BYTES, list[Buffer]()
+    left = _TRANSPORT_CHUNK_BYTES
+    taken: list[Buffer] = []
     while buffers and left:
         first = buffers.pop(0)
         if len(first) > left:

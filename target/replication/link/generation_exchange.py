@@ -82,7 +82,8 @@ class GenerationExchange:
 
     def reset_peer(self) -> None:
         """Discard the peer's generation number, because the peer was replaced by a different array."""
-        self.generation, self._peer_latest = Generation(self.generation.own), 0
+        self.generation = Generation(self.generation.own)
+        self._peer_latest = 0
 
     def on_link_up(self, hello: Hello) -> None:
         """Start advancing the generation number, because the arrays depend on each other's state from now on."""

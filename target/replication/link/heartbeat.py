@@ -45,7 +45,8 @@ class Heartbeat:
         self._sequence += 1
         self._sent.append((self._sequence, self._clock()))
         if self.last_received not in (0, self._granted_for):  # a repeated acknowledgement does not extend the lease
-            self._granted_at, self._granted_for = self._clock(), self.last_received
+            self._granted_at = self._clock()
+            self._granted_for = self.last_received
         return self._sequence
 
     def on_ack(self, number: int) -> None:

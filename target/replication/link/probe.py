@@ -71,7 +71,8 @@ class LinkProbe:
 
     def on_link_changed(self, *, is_up: bool) -> None:
         """Discard the result. From now on, the state of the link itself shows whether the settings match."""
-        self._is_link_up, self._error = is_up, ""
+        self._is_link_up = is_up
+        self._error = ""
 
     async def stop(self) -> None:
         """Cancel the probe in flight."""
@@ -86,7 +87,8 @@ class LinkProbe:
                         await self._is_due.wait()
 
     def _set_result(self, error: str) -> None:
-        had_failed, self._error = bool(self._error), error
+        had_failed = bool(self._error)
+        self._error = error
         if error and not had_failed:
             log.warning("%s", self.problem)
         elif had_failed and not error:

@@ -79,7 +79,8 @@ class LinkProtocol:
         self._hello = hello = replace(hello, peer_identity=peer_identity)
         self._peer: Hello | None = None
         self._stream = FrameStream(MAX_HELLO_LENGTH, can_preallocate=False)
-        self.payload_buffer, self.payload_received = self._stream.payload_buffer, self._stream.payload_received
+        self.payload_buffer = self._stream.payload_buffer
+        self.payload_received = self._stream.payload_received
         """The ``FrameStream`` methods that receive a large payload in place. :meth:`receive_data` must follow them."""
         first = hello.to_frame()
         first.payload = bytes(first.payload).ljust(_MIN_HELLO_BYTES)
@@ -194,7 +195,8 @@ class LinkProtocol:
         self._pending_acks.append(request)
 
     def _flush_acks(self) -> None:
-        done, self._pending_acks = self._pending_acks, []
+        done = self._pending_acks
+        self._pending_acks = []
         self._outgoing += answers_frame(done).encode()
 
     def reject(self, reason: str) -> None:
@@ -211,7 +213,8 @@ class LinkProtocol:
         """Remove and return all queued buffers, in order."""
         if self._pending_acks:
             self._flush_acks()
-        outgoing, self._outgoing = self._outgoing, []
+        outgoing = self._outgoing
+        self._outgoing = []
         if outgoing:
             self._has_sent_hello = True
             self._last_sent = now

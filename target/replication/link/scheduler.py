@@ -71,7 +71,8 @@ class LinkScheduler:
 
     def set_window(self, window: SendWindow | None) -> None:
         """Use the send window of a new connection, or none after a link loss."""
-        self._window, self._unsent_bytes = window, 0
+        self._window = window
+        self._unsent_bytes = 0
         self.admit_waiting()
 
     def on_sent(self, length_bytes: int) -> None:
@@ -160,7 +161,8 @@ class Transfer:
         """
         scheduler = self._scheduler
         scheduler.withdraw(self)
-        self.length_bytes, self.is_divisible = length_bytes, is_divisible
+        self.length_bytes = length_bytes
+        self.is_divisible = is_divisible
         self.admitted.clear()
         scheduler.enqueue(self)
         scheduler.admit_waiting()

@@ -74,9 +74,12 @@ class SendWindow:
         if not self._probes:
             return False
         probe = self._probes.popleft()
-        delay, round_trip = arrived_at - probe.sent_at, now - probe.sent_at
+        delay = arrived_at - probe.sent_at
+        round_trip = now - probe.sent_at
         arrival_rate = (probe.position - self._confirmed) / max(arrived_at - self._arrived_at, 1e-6)
-        self._confirmed, self._confirmed_at, self._arrived_at = probe.position, now, arrived_at
+        self._confirmed = probe.position
+        self._confirmed_at = now
+        self._arrived_at = arrived_at
         if probe.is_baseline:
             self._base_delay = delay
             self._next_baseline_at = now + max(_BASELINE_SECONDS, _BASELINE_ROUND_TRIPS * round_trip)
@@ -88,7 +91,8 @@ class SendWindow:
                 rate = max(rate, arrival_rate)
             self._resize(rate, round_trip - queueing, queueing)
             if queueing > TARGET_DELAY_SECONDS / 2 and now >= self._next_baseline_at:
-                self._is_draining, self._next_baseline_at = True, now + _BASELINE_SECONDS
+                self._is_draining = True
+                self._next_baseline_at = now + _BASELINE_SECONDS
         if self._is_draining and not self._probes:
             self._probed = self._confirmed = self._sent  # less than one probe interval is left, sent before the drain
         self._update_free_bytes()
@@ -113,7 +117,8 @@ class SendWindow:
 
         Return True if a probe must be sent now.
         """
-        used, self._sent_at_last_decay = self._sent - self._sent_at_last_decay, self._sent
+        used = self._sent - self._sent_at_last_decay
+        self._sent_at_last_decay = self._sent
         if not self._probes:
             self.size_bytes = min(self.size_bytes, max(INITIAL_WINDOW_BYTES, 2 * used))
             self._set_piece(self.piece_bytes)

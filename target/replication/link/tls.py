@@ -59,7 +59,8 @@ class TlsStream:
     """
 
     def __init__(self, tls: LinkTls, *, is_dialer: bool) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         context = tls.client_context if is_dialer else tls.server_context
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_side=not is_dialer)
         self._records: Any = getattr(self._session, "_sslobj", self._session)  # saves a Python call for each record
@@ -78,7 +79,10 @@ class TlsStream:
 
     def decrypt_into(self, buffer: memoryview) -> int:
         """Fill ``buffer`` with received data as far as possible, and return the number of bytes."""
-        filled, size, incoming, read = 0, len(buffer), self._incoming, self._records.read
+        filled = 0
+        size = len(buffer)
+        incoming = self._incoming
+        read = self._records.read
         try:
             while count := read(size - filled, buffer[filled:]):
                 filled += count
@@ -128,7 +132,8 @@ async def detach_unless_tls(transport: asyncio.Transport) -> socket.socket | Non
     Call this before the transport has read anything. It stays paused. Raises OSError.
     """
     transport.pause_reading()
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
     with transport.get_extra_info("socket").dup() as duplicate:
         loop.add_reader(duplicate, is_readable.set)
         try:

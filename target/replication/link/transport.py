@@ -67,7 +67,10 @@ The peer stops reading from the link when it has too many requests in progress. 
 those requests are waiting for. These limits are half of that threshold.
 """
 # Enum lookups are slow in Python 3.11.
-_ANSWER, _WRITES, _FLUSH, _DISK_PROBE = FrameType.ANSWER, FrameType.WRITES, FrameType.FLUSH, FrameType.DISK_PROBE
+_ANSWER = FrameType.ANSWER
+_WRITES = FrameType.WRITES
+_FLUSH = FrameType.FLUSH
+_DISK_PROBE = FrameType.DISK_PROBE
 _DISK_IO_FRAMES = frozenset(
     (
         FrameType.WRITE,
@@ -113,6 +116,15 @@ class _RejectionLog:
         self._tokens -= 1
         self.reasons.append(reason)
         return True
+
+
+def _make_inflight_limits() -> dict[FrameType, InflightLimit]:
+    forwarded = InflightLimit(*_FORWARD_INFLIGHT_LIMITS)
+    return {
+        FrameType.READ: InflightLimit(MAX_INFLIGHT_READS, MAX_INFLIGHT_READS * MAX_READ_LENGTH),
+        FrameType.FORWARD: forwarded,
+        FrameType.FORWARD_WRITES: forwarded,
+    }
 
 
 class LinkTransport:
@@ -175,7 +187,8 @@ class LinkTransport:
         self.add_history = add_history
         self.on_identity_refused = on_identity_refused
         self._on_release_announced = on_release_announced
-        self._get_generation, self._get_pairs = get_generation, get_pairs
+        self._get_generation = get_generation
+        self._get_pairs = get_pairs
         self.scheduler = LinkScheduler()
         self.traffic = LinkTraffic()
         self._connection: LinkConnection | None = None
@@ -190,12 +203,7 @@ class LinkTransport:
         self._enabled.set()
         self._peer_requests: dict[int, _PeerRequest] = {}  # by local request ID
         self._local_ids = itertools.count(1)
-        forwarded = InflightLimit(*_FORWARD_INFLIGHT_LIMITS)
-        self._limits = {
-            FrameType.READ: InflightLimit(MAX_INFLIGHT_READS, MAX_INFLIGHT_READS * MAX_READ_LENGTH),
-            FrameType.FORWARD: forwarded,
-            FrameType.FORWARD_WRITES: forwarded,
-        }
+        self._limits = _make_inflight_limits()
         self._tasks = RunningTasks()
         self._on_handlers_done: asyncio.Event | None = None  # exists while the link stops
         self.connections: dict[LinkConnection, str] = {}  # connection -> remote address, oldest first
@@ -248,7 +256,8 @@ class LinkTransport:
     async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
         """Start listening on ``listen``, or connecting to each of ``peers`` in turn. Raises UserError."""
         await self.bind(listen)
-        self._peer_addresses, self._is_started = peers, True
+        self._peer_addresses = peers
+        self._is_started = True
         self._warn_if_unauthenticated()
         if self._server is not None:
             await start_accepting(self._server)
@@ -292,7 +301,8 @@ class LinkTransport:
 
     def reconfigure(self, peers: Sequence[tuple[str, int]], tls: LinkTls | None) -> None:
         """Use these settings for all further connections, and test them. The established connection stays up."""
-        self._peer_addresses, self.tls = peers, tls
+        self._peer_addresses = peers
+        self.tls = tls
         self._outdated = set(self.connections)
         self._warn_if_unauthenticated()
         if self.is_up and tls is not None and not self.is_encrypted:
@@ -360,7 +370,8 @@ class LinkTransport:
 
     def send_request(self, frame: Frame, on_reply: Callable[[Frame | LinkDown], None]) -> None:
         """Send a request, subject to its in-flight limit. ``on_reply`` is called once with the ANSWER or LinkDown."""
-        connection, limit = self._connection, self._limits.get(frame.type)
+        connection = self._connection
+        limit = self._limits.get(frame.type)
         if connection is None:
             asyncio.get_running_loop().call_soon(on_reply, _link_down_error())
         elif limit is None:
@@ -460,7 +471,8 @@ class LinkTransport:
                 connected_at = time.monotonic()
                 if await asyncio.shield(connection.closed):  # shielded: it must outlive a cancelled _dial
                     short_lived = short_lived + 1 if time.monotonic() - connected_at < LINK_STABLE_SECONDS else 0
-                    attempt, failures = max(0, short_lived - 1), 0
+                    attempt = max(0, short_lived - 1)
+                    failures = 0
             except (OSError, TimeoutError) as error:
                 self.down_reason = (
                     f"{format_address(peer)} cannot be reached: {describe_network_error(error, self.sites)}"
@@ -496,7 +508,8 @@ class LinkTransport:
     async def _connect(
         self, peer: tuple[str, int], *, is_probe: bool = False
     ) -> tuple[asyncio.Transport, LinkConnection]:
-        loop, factory = asyncio.get_running_loop(), partial(LinkConnection, self, peer, is_probe=is_probe)
+        loop = asyncio.get_running_loop()
+        factory = partial(LinkConnection, self, peer, is_probe=is_probe)
         if not is_loopback(peer[0]):
             return await loop.create_connection(factory, *peer)
         family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
@@ -540,7 +553,8 @@ class LinkTransport:
 
     def on_established(self, connection: LinkConnection, hello: Hello) -> None:
         """Make a connection the active one after its handshake, replacing any previous connection."""
-        self.peer_certificate, self.reached_address = connection.peer_certificate, connection.dialed_address
+        self.peer_certificate = connection.peer_certificate
+        self.reached_address = connection.dialed_address
         if PROBE_FEATURE in (*hello.required_features, *connection.hello.required_features):
             connection.disconnect("the probe has succeeded")
             return
@@ -584,7 +598,8 @@ class LinkTransport:
         if self._connection is None and not connection.is_established:
             self._report_release(connection)
         if self._connection is connection:
-            self._connection, self.down_reason = None, reason
+            self._connection = None
+            self.down_reason = reason
             self.probe.on_link_changed(is_up=False)
             log.warning("link to %s is down: %s", self._peer_name, reason)
             self.handler_count += 1

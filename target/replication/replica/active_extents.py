@@ -97,7 +97,8 @@ class ActiveExtents:
         """Return the extents whose bits the save must write. If it fails, the caller keeps them for the next one."""
         self._being_saved |= self._unsaved
         self._unsaved = set()
-        changed, self._changed = self._changed, set()
+        changed = self._changed
+        self._changed = set()
         return changed
 
     def end_save(self) -> None:

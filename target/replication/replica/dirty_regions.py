@@ -112,7 +112,8 @@ class DirtyRegions:
 
         ``regions`` may have duplicates, and must stay unchanged until it is passed to :meth:`end_write`.
         """
-        recent, extent_regions = self._extents.recent, self._extent_regions
+        recent = self._extents.recent
+        extent_regions = self._extent_regions
         for region in regions if type(regions) is not range else self._sample_extents(regions):
             if region // extent_regions not in recent and not self._is_covered(region):
                 return False
@@ -167,7 +168,8 @@ class DirtyRegions:
 
     def take_rewritten(self) -> bool:
         """Return True if a mirrored write to an out-of-sync region has ended since the last call."""
-        was_rewritten, self._was_rewritten = self._was_rewritten, False
+        was_rewritten = self._was_rewritten
+        self._was_rewritten = False
         return was_rewritten
 
     # Active extents
@@ -213,7 +215,8 @@ class DirtyRegions:
 
     def end_period(self) -> bool:
         """Deactivate the extents that hosts no longer write. Return True if there was no write since the last call."""
-        is_idle, self._was_written = not (self._was_written or self._in_flight), False
+        is_idle = not (self._was_written or self._in_flight)
+        self._was_written = False
         if is_idle:
             self._extents.deactivate_all()
         self._extents.end_period()
@@ -238,7 +241,8 @@ class DirtyRegions:
     def begin_checkpoint(self) -> None:
         """Set aside the unflushed regions that have no write in flight. Call before flushing both disks."""
         # Only a checkpoint under load shows the disks' speed. The kernel has written an idle pair's data already.
-        self._flushing_writes, self._writes = self._writes if self.needs_checkpoint else 0, 0
+        self._flushing_writes = self._writes if self.needs_checkpoint else 0
+        self._writes = 0
         self._written_bytes = 0
         self._flushing.union(self._unflushed)
         self._unflushed.clear_all()
@@ -324,7 +328,9 @@ class DirtyRegions:
         async with self._save_lock:
             if self._saved_ticket >= ticket:
                 return
-            covers, pages, self._unsaved_pages = self._last_ticket, self._unsaved_pages, set()
+            covers = self._last_ticket
+            pages = self._unsaved_pages
+            self._unsaved_pages = set()
             pages.update(extent * self._extent_regions // PAGE_REGIONS for extent in self._extents.begin_save())
             try:
                 await self._store.save(self._encode_pages(pages))
@@ -336,7 +342,8 @@ class DirtyRegions:
 
     def _encode_pages(self, pages: Collection[int]) -> dict[int, bytes]:
         """Return the contents of ``pages`` for the file: the dirty regions, and all regions of active extents."""
-        coarse, size = DirtyBitmap(self._out_of_sync.size_bytes), self._extent_regions
+        coarse = DirtyBitmap(self._out_of_sync.size_bytes)
+        size = self._extent_regions
         for extent in self._extents.find(pages, PAGE_REGIONS // size):
             coarse.set_range(range(extent * size, min((extent + 1) * size, coarse.region_count)))
         coarse.subtract(self._excluded)

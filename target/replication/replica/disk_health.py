@@ -80,7 +80,8 @@ class DiskHealth:
         """
         if not self._knows_all_losses or self.has_lost_writes:
             return False
-        self._knows_all_losses, self.is_repaired = False, True
+        self._knows_all_losses = False
+        self.is_repaired = True
         return True
 
     def clear_lost_writes(self) -> bool:
@@ -196,7 +197,8 @@ class DiskWatchdog:
             self._sites.peer,
         )
         error = DiskStalled("disk I/O is stalled")
-        abandoned, self._in_flight = self._in_flight, set()
+        abandoned = self._in_flight
+        self._in_flight = set()
         self._timed_out_count += len(abandoned)
         self._tasks.add(create_task(self._on_stalled(error)))
         for io in abandoned:

@@ -67,7 +67,8 @@ class ExtentLock:
     def _insert(self, extents: Extents) -> bool:
         bounds = self._bounds
         for count, (offset, length) in enumerate(extents):
-            index, end = bisect_right(bounds, offset), offset + length
+            index = bisect_right(bounds, offset)
+            end = offset + length
             if index & 1 or (index < len(bounds) and bounds[index] < end):
                 for inserted, _ in extents[:count]:
                     index = bisect_right(bounds, inserted)
@@ -77,7 +78,8 @@ class ExtentLock:
         return True
 
     def _grant(self) -> None:
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             extents = [(waiter.start, waiter.end - waiter.start)]
             if self.is_free(extents) and self._insert(extents):

@@ -51,8 +51,11 @@ from target.runtime.change_signal import ChangeSignal
 log = logging.getLogger("pairvol.pair")
 
 # Enum member access is slow in Python 3.11, and the general path tests these for every command.
-_FETCH, _FORWARD, _BLOCK = ReadMode.FETCH, WriteMode.FORWARD, WriteMode.BLOCK
-_ROLLED_BACK, _S_VOL = DataState.ROLLED_BACK, PairRole.S_VOL
+_FETCH = ReadMode.FETCH
+_FORWARD = WriteMode.FORWARD
+_BLOCK = WriteMode.BLOCK
+_ROLLED_BACK = DataState.ROLLED_BACK
+_S_VOL = PairRole.S_VOL
 
 
 async def _run_inline(work: Callable[[], Any]) -> Any:
@@ -226,7 +229,9 @@ class Replica:
 
         ``fault`` is the cause to log if the record suspends the pair.
         """
-        before, wwid, size_bytes = self.record, self.wwid, self.size_bytes
+        before = self.record
+        wwid = self.wwid
+        size_bytes = self.size_bytes
         self.set_record(record)
         self.group.changes.notify()
         if self.is_fenced and before.committed.p_serial == self.identity.peer_serial:
@@ -287,7 +292,8 @@ class Replica:
     def detach(self, group: "ConsistencyGroup") -> None:
         """Stop saving and notifying, and move to ``group``, which has no other member and no peer."""
         self.saving.retire()
-        self.hooks, self.group = ReplicaHooks(), group
+        self.hooks = ReplicaHooks()
+        self.group = group
 
     def succeed(self, before: "Replica") -> None:
         """Take over the change lock and the quorum owner of ``before``, the detached replica of the same pair."""
@@ -433,7 +439,8 @@ class Replica:
 
         The peer's entry is "" while the peer is disconnected.
         """
-        identity, peer = self.identity, self.peer.pair
+        identity = self.identity
+        peer = self.peer.pair
         return {identity.serial: identity.volume_id, identity.peer_serial: "" if peer is None else peer.volume_id}
 
     @property
@@ -549,7 +556,9 @@ class Replica:
 
         The loss is saved first, because an operator can force a takeover at either array once the pair is in PSUE.
         """
-        state, serial, is_new_loss = self.state, self.identity.serial, False
+        state = self.state
+        serial = self.identity.serial
+        is_new_loss = False
         if self.is_active_active and self.role is PairRole.P_VOL:
             self.disk_health.set_fault()
         if self.has_lost_writes:

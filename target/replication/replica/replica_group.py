@@ -354,14 +354,16 @@ class ReplicaGroup(dict[str, Replica]):
         )
         if self.tiebreak is not None and faulty.is_mirror_source and others_need_tiebreak:
             self.tiebreak.start(reason)
-        name, epoch = faulty.identity.name, faulty.record.committed.epoch
+        name = faulty.identity.name
+        epoch = faulty.record.committed.epoch
         replicas = dict(self)  # a pair may leave the group while the save waits
 
         def suspended(records: RecordsByPair) -> RecordsByPair:
             own = records[name]
             if own.committed.epoch != epoch or own.state not in MIRRORED_STATES:
                 return {}
-            alone, now = faulty.role is not PairRole.P_VOL or faulty.is_joining, self._now()
+            alone = faulty.role is not PairRole.P_VOL or faulty.is_joining
+            now = self._now()
             return {
                 pair: suspend_record(record, now)
                 for pair, record in records.items()

@@ -62,7 +62,8 @@ class CleanFlag:
 
     def poll_idle(self) -> bool:
         """Return True if no write has been in flight since the previous call."""
-        before, self._quiet_at_last_check = self._quiet_at_last_check, self._current_quiet_period()
+        before = self._quiet_at_last_check
+        self._quiet_at_last_check = self._current_quiet_period()
         return before is not None and before is self._quiet_at_last_check
 
     async def flush(self, record: PairRecord, flush_disk: Callable[[], Awaitable[None]]) -> None:

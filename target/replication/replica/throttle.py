@@ -85,7 +85,8 @@ class CopyWindow:
     """
 
     def __init__(self, chunks: int, regions: int, target_seconds: float = TARGET_LATENCY_SECONDS) -> None:
-        self._max_chunks, self._max_regions = chunks, chunks * regions
+        self._max_chunks = chunks
+        self._max_regions = chunks * regions
         self._target_seconds = target_seconds
         self._window_regions = min(INITIAL_WINDOW_REGIONS, self._max_regions)  # for all chunks together
         self._chunks_in_flight = self._regions_in_flight = 0
@@ -144,8 +145,10 @@ class RateMeter:
     def add(self, count: int, now: float) -> None:
         self.count += count
         if now - self.window_start >= RATE_WINDOW_SECONDS:
-            self._previous_start, self._previous_count = self.window_start, self._window_count
-            self.window_start, self._window_count = now, self.count
+            self._previous_start = self.window_start
+            self._previous_count = self._window_count
+            self._window_count = self.count
+            self.window_start = now
 
     def per_second(self, now: float) -> float:
         """Return the counter's average increase per second over the last one to two ``RATE_WINDOW_SECONDS``.

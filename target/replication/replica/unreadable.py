@@ -47,7 +47,8 @@ class UnreadableBlocks:
 
     def clear(self) -> None:
         """Empty the list, because a new copy begins."""
-        self._run, self.extents = set(), ()
+        self._run = set()
+        self.extents = ()
 
     def forget(self, start: int, end: int) -> None:
         """Remove a byte range that has been copied from the list."""

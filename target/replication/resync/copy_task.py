@@ -108,7 +108,8 @@ class CopyTask:
 
     async def run(self) -> bool:
         """Copy all out-of-sync regions. Return True if none is left and the pair is still in COPY."""
-        replica, delay = self._replica, UNREADABLE_POLL_SECONDS
+        replica = self._replica
+        delay = UNREADABLE_POLL_SECONDS
         if should_compare(replica):
             await self._begin_comparison()
         try:
@@ -150,7 +151,9 @@ class CopyTask:
 
     async def _skip_common_holes(self) -> None:
         """Count the long out-of-sync ranges that are holes on both replicas as copied. Raises LinkDown, VolumeError."""
-        replica, run, turns = self._replica, range(0), 0
+        replica = self._replica
+        run = range(0)
+        turns = 0
         while replica.state is PairState.COPY and (run := replica.dirty.next_out_of_sync_run(run.stop)):
             turns += 1
             if not turns % _RUNS_PER_TURN:
@@ -181,7 +184,8 @@ class CopyTask:
                 self._leave_gate()
 
     def _on_hole_skipped(self, regions: range) -> None:
-        dirty, before = self._replica.dirty, len(self._replica.dirty)
+        dirty = self._replica.dirty
+        before = len(self._replica.dirty)
         dirty.on_copied(regions)
         self.progress.copied_regions += before - len(dirty)
         self.progress.hole_regions += before - len(dirty)
@@ -260,8 +264,11 @@ class CopyTask:
 
     async def _skip_equal(self, regions: list[int]) -> None:
         """Count those of the locked ``regions`` as in sync whose digests are equal."""
-        replica, window, clock = self._replica, self._comparison_window, self._replica.copy.throttle.clock
-        in_flight, started_at = window.on_sent(len(regions)), clock()
+        replica = self._replica
+        window = self._comparison_window
+        clock = self._replica.copy.throttle.clock
+        in_flight = window.on_sent(len(regions))
+        started_at = clock()
         try:
             differing = set(await find_differences(replica, regions, DigestFlag.RESYNC | DigestFlag.UNCACHED))
         finally:
@@ -294,17 +301,21 @@ class CopyTask:
 
         Return the last of those regions, and the number of bytes of digests and data.
         """
-        replica, clock = self._replica, self._replica.copy.throttle.clock
+        replica = self._replica
+        clock = self._replica.copy.throttle.clock
         blocks = await find_differences(replica, regions, DigestFlag.RESYNC | DigestFlag.BLOCKS)
-        digest_bytes, max_blocks = len(regions) * REGION_BYTES // BLOCK_BYTES * DIGEST_BYTES, limit_bytes // BLOCK_BYTES
+        digest_bytes = len(regions) * REGION_BYTES // BLOCK_BYTES * DIGEST_BYTES
+        max_blocks = limit_bytes // BLOCK_BYTES
         if len(blocks) > max_blocks:
             stop = blocks[max_blocks] // REGION_BYTES
-            regions, blocks = regions[: regions.index(stop)], blocks[: bisect_left(blocks, stop * REGION_BYTES)]
+            regions = regions[: regions.index(stop)]
+            blocks = blocks[: bisect_left(blocks, stop * REGION_BYTES)]
             self._differing_per_chunk = len(regions)
         elif len(regions) >= self._differing_per_chunk:
             self._differing_per_chunk = min(2 * len(regions), SPAN_REGIONS)
         data = -(-len(blocks) * BLOCK_BYTES // REGION_BYTES)
-        in_flight, started_at = self._window.on_sent(data), clock()
+        in_flight = self._window.on_sent(data)
+        started_at = clock()
         try:
             copy = self._primary.fetch_bytes if replica.is_fetching else self._send
             if await copy_differences(replica, regions, blocks, copy):
@@ -398,7 +409,8 @@ class CopyTask:
         for extent in extents:
             if extent.is_mapped:
                 mapped.update(replica.dirty.bitmap.regions(extent.offset_bytes, extent.length_bytes))
-        pieces, begin = [], run.start
+        pieces = []
+        begin = run.start
         for region in range(run.start + 1, run.stop + 1):
             if region == run.stop or (region in mapped) is not (begin in mapped):
                 pieces.append((range(begin, region), begin not in mapped))
@@ -441,7 +453,8 @@ class CopyTask:
         try:
             if replica.state is not PairState.COPY:
                 return False
-            data, started_at = 0 if hole else len(chunk), replica.copy.throttle.clock()
+            data = 0 if hole else len(chunk)
+            started_at = replica.copy.throttle.clock()
             in_flight = self._window.on_sent(data)
             try:
                 await self._transfer(chunk, hole=hole)

@@ -31,7 +31,8 @@ async def has_data(volume: Volume) -> bool:
 async def _find_allocated(volume: Volume) -> list[tuple[int, int]]:
     """Return the start and end of each allocated range. The part that the queries did not reach counts as allocated."""
     allocated: list[tuple[int, int]] = []
-    position, size = 0, volume.size_bytes
+    position = 0
+    size = volume.size_bytes
     for _ in range(MAX_EXTENT_QUERIES):
         for extent in await volume.block_status(position, size - position) if position < size else ():
             position = extent.offset_bytes + extent.length_bytes
@@ -54,4 +55,5 @@ def _select_ranges(allocated: list[tuple[int, int]]) -> Iterator[tuple[int, int]
         for start, end in allocated:
             if low < end - start and high > 0:
                 yield start + max(low, 0), min(end, start + high)
-            low, high = low - (end - start), high - (end - start)
+            low = low - (end - start)
+            high = high - (end - start)

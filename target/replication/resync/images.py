@@ -275,7 +275,8 @@ class ResyncImages:
     ) -> RecordsByPair:
         after = dict(change(before))
         for name in epochs:
-            old, replica = before[name], self._replicas[name]
+            old = before[name]
+            replica = self._replicas[name]
             if self._restore.is_running(replica):  # the epoch was adopted from the peer
                 after[name] = replace(after[name], image=old.image, is_restoring=True)
             else:

@@ -19,7 +19,8 @@ from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.pair")
 
-_EXACT, _COARSE = b"\0", b"\1"
+_EXACT = b"\0"
+_COARSE = b"\1"
 
 
 class Resync:
@@ -99,7 +100,8 @@ class Resync:
     async def _mark_added_range(self, value: PairEpoch) -> None:
         """Durably mark the range that one array has added alone as out of sync, if the epoch ``value`` includes it."""
         record = self._replica.record
-        start, end = record.committed.size_bytes, min(record.grown_bytes, value.size_bytes)
+        start = record.committed.size_bytes
+        end = min(record.grown_bytes, value.size_bytes)
         if start < end:
             await self._replica.dirty.merge(DirtyBitmap.from_ranges(self._replica.size_bytes, [(start, end - start)]))
 

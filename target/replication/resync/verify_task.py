@@ -47,7 +47,8 @@ class VerifyTask:
 
     async def run(self) -> VerifyProgress:
         """Compare all regions and return the counts. Stop early if the pair changes, the link fails or a read fails."""
-        progress, position = self.progress, 0
+        progress = self.progress
+        position = 0
         async with TaskGroup() as group:
             with self._aborting_on_error():
                 while position < progress.total_regions and not progress.abort_reason:
@@ -91,7 +92,8 @@ class VerifyTask:
         Return the other runs of regions, and the region at which the search has ended. The search needs no range lock,
         because a host that changes a block between the two queries changes it on both replicas.
         """
-        replica, chunk_bytes = self._replica, CHUNK_REGIONS * REGION_BYTES
+        replica = self._replica
+        chunk_bytes = CHUNK_REGIONS * REGION_BYTES
         async with self._in_gate():
             holes, end = await find_common_holes(
                 replica, replica.watched_disk, first * REGION_BYTES, replica.size_bytes
@@ -129,7 +131,8 @@ class VerifyTask:
         """Compare ``regions``, or return False if they are being written. Raises LinkDown or VolumeError."""
         replica = self._replica
         async with self._in_gate():
-            start, end = regions.start * REGION_BYTES, min(regions.stop * REGION_BYTES, replica.size_bytes)
+            start = regions.start * REGION_BYTES
+            end = min(regions.stop * REGION_BYTES, replica.size_bytes)
             if not replica.range_lock.try_acquire(held := [(start, end - start)]):
                 return False
             try:
@@ -139,9 +142,11 @@ class VerifyTask:
         return True
 
     async def _compare_locked(self, regions: range, start: int, end: int) -> None:
-        replica, clock = self._replica, self._replica.copy.throttle.clock
+        replica = self._replica
+        clock = self._replica.copy.throttle.clock
         pieces = -(-len(regions) // PIECE_REGIONS)
-        in_flight, started_at = self._window.on_sent(pieces), clock()
+        in_flight = self._window.on_sent(pieces)
+        started_at = clock()
         found = [offset // REGION_BYTES for offset in await find_differences(replica, regions, DigestFlag.NONE)]
         self._window.on_acked(pieces, in_flight, clock() - started_at)
         differing = [each for each in found if not replica.dirty.is_out_of_sync(each)]  # else written while armed

@@ -165,7 +165,8 @@ class EtcdMember:
                 except (aiohttp.ClientError, OSError, _Rejected) as error:
                     self._record_failure(error)
                 else:
-                    self.error, self._unanswered = "", 0
+                    self.error = ""
+                    self._unanswered = 0
                     return response
             raise StoreUnreachable(f"{self.endpoint.url}: {self.error}")
 
@@ -187,7 +188,8 @@ class EtcdMember:
         self._timeouts += isinstance(error, TimeoutError)
         self._unanswered += isinstance(error, aiohttp.SocketTimeoutError)
         if self._unanswered >= _MAX_TIMEOUTS_PER_TOKEN:
-            self._token, self._unanswered = "", 0
+            self._token = ""
+            self._unanswered = 0
 
     async def _request_with_login(self, path: str, request: Document) -> Document:
         if self._token:
@@ -221,7 +223,8 @@ class EtcdMember:
             sock_connect=WITNESS_CONNECT_TIMEOUT_SECONDS,
             sock_read=seconds,
         )
-        url, headers = f"{self.endpoint.url}/v3/{path}", {"Authorization": self._token} if self._token else {}
+        url = f"{self.endpoint.url}/v3/{path}"
+        headers = {"Authorization": self._token} if self._token else {}
         session = self._open_session()
         async with session.post(url, data=body, headers=headers, timeout=timeout, allow_redirects=False) as response:
             text = b""

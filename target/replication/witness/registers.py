@@ -85,7 +85,8 @@ class WitnessBinding:
 
     def configure(self, endpoints: frozenset[str]) -> None:
         """Set the URLs to which requests go from now on."""
-        self._endpoints, self._changes = endpoints, self._changes + 1
+        self._changes = self._changes + 1
+        self._endpoints = endpoints
         self.restart()
 
     def restart(self) -> None:
@@ -101,7 +102,8 @@ class WitnessBinding:
 
     async def verify(self, peer_generation: int, confirm_mirroring: Callable[[], Awaitable[bool]]) -> None:
         """Try steps 2 and 3 with the peer's generation that was just read from the witness. Raises VolumeError."""
-        endpoints, changes = self._endpoints, self._changes
+        endpoints = self._endpoints
+        changes = self._changes
         if self._first_peer_generation is None:
             self._first_peer_generation = peer_generation
         elif peer_generation > self._first_peer_generation and await confirm_mirroring() and changes == self._changes:
@@ -322,19 +324,26 @@ class WitnessRegisters:
         self._binding.configure(endpoints)
         if not self._binding.is_verified:
             log.info(f"witness: {_UNVERIFIED_MESSAGE}", self._sites.peer)
-            self._trust, self._failed_polls, self._fast_polls = WitnessTrust.UNKNOWN, 0, WITNESS_FAST_POLLS
-            self._is_healthy, self._has_logged_distrust = False, True  # a new witness is expected to be empty
+            self._trust = WitnessTrust.UNKNOWN
+            self._failed_polls = 0
+            self._fast_polls = WITNESS_FAST_POLLS
+            # a new witness is expected to be empty
+            self._is_healthy = False
+            self._has_logged_distrust = True
 
     def on_peer_heartbeat(self, generation: int, *, there: bool) -> None:
         """Record the witness state from the peer's heartbeat: its generation, and whether it can use the witness."""
         if generation and not self._peer_generation:
             self._is_same_witness = False  # unverified, and so unusable, until the next poll
-        self._peer_generation, self.is_usable_by_peer = generation, there
+        self._peer_generation = generation
+        self.is_usable_by_peer = there
         self._min_peer_generation = generation or self._min_peer_generation
 
     def set_peer_identity(self, identity: str) -> None:
         """Record the identity of a new peer. No pair has an arbiter at this point, so no register is in use."""
-        self._peer_identity, self._peer_generation, self._min_peer_generation = identity, 0, 1
+        self._peer_identity = identity
+        self._peer_generation = 0
+        self._min_peer_generation = 1
         self._is_peer_enrolled = self.is_usable_by_peer = False
         self._binding.restart()
 
@@ -387,7 +396,8 @@ class WitnessRegisters:
             is_due = polls % WITNESS_POLLS_PER_GENERATION == 0 or self._failed_polls > 0
             is_peer_verifying = self._fast_polls > 0 or (self._peer_generation > 0 and not self.is_usable_by_peer)
             await self._poll(advance=is_due or is_peer_verifying)
-            polls, self._fast_polls = polls + 1, max(0, self._fast_polls - 1)
+            polls = polls + 1
+            self._fast_polls = max(0, self._fast_polls - 1)
             await self._sleep(WITNESS_FAST_POLL_INTERVAL_SECONDS if self._fast_polls else WITNESS_POLL_INTERVAL_SECONDS)
 
     async def _confirm_with_peer(self) -> bool:
@@ -408,7 +418,8 @@ class WitnessRegisters:
                 await self._advance_generation(enroll=enroll)
             await self._check_same_witness()
         except (StoreUnreachable, VolumeError) as error:
-            self._failed_polls, self._last_error = self._failed_polls + 1, str(error)
+            self._failed_polls = self._failed_polls + 1
+            self._last_error = str(error)
             if self._failed_polls == WITNESS_MAX_FAILED_POLLS:
                 log.warning("the witness cannot be used: %s; if an array fails now, host I/O may block", error)
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
@@ -428,7 +439,8 @@ class WitnessRegisters:
         """Stop serving hosts, and return True, if the value of this array's generation key shows its retirement."""
         if self.retirements is None or found != _retirement(by=self._peer_identity):
             return False
-        self._trust, self._is_healthy = WitnessTrust.UNKNOWN, False
+        self._trust = WitnessTrust.UNKNOWN
+        self._is_healthy = False
         await self.retirements.on_retired()
         return True
 
@@ -445,7 +457,8 @@ class WitnessRegisters:
                 await self._store.compare_and_swap(_generation_key(identity), found, mark)
 
     async def _check_same_witness(self) -> None:
-        is_reported, expected = bool(self._peer_generation), self._min_peer_generation
+        is_reported = bool(self._peer_generation)
+        expected = self._min_peer_generation
         found = await self._store.read(_generation_key(self._peer_identity))
         self._is_peer_enrolled = _parse_generation(found) >= expected
         self._is_same_witness = self._is_peer_enrolled or not is_reported
@@ -469,7 +482,8 @@ class WitnessRegisters:
         await self._generation_store.save_witness_generation(
             generation
         )  # persist first: the array may crash after the witness has applied the write
-        self._max_generation, self._is_enrolling = generation, enroll
+        self._max_generation = generation
+        self._is_enrolling = enroll
         await self._binding.prepare_write()
         self._update_trust(
             await self._store.compare_and_swap(self._generation_key, self._last_read or None, str(generation))
@@ -487,11 +501,9 @@ class WitnessRegisters:
         else:
             self._trust = WitnessTrust.TRUSTED if number >= self._min_generation else WitnessTrust.WITNESS_ROLLED_BACK
         if self._trust is WitnessTrust.TRUSTED:
-            self._min_generation, self._has_logged_distrust, self._is_enrolling = (
-                max(self._min_generation, number),
-                False,
-                False,
-            )
+            self._min_generation = max(self._min_generation, number)
+            self._has_logged_distrust = False
+            self._is_enrolling = False
         elif self._trust is not WitnessTrust.UNKNOWN and not self._has_logged_distrust:
             self._has_logged_distrust = True
             log.warning(f"witness: {_UNTRUSTED_MESSAGE}", self._trust.value)
@@ -520,7 +532,9 @@ class ReplaceableWitness:
 
     def replace(self, client: WitnessClient, endpoints: frozenset[str]) -> None:
         """Send all further requests to ``client``. The old client is closed once its requests have ended."""
-        old, self._client, self.endpoints = self._client, client, endpoints
+        old = self._client
+        self._client = client
+        self.endpoints = endpoints
         self._close_if_unused(old)
 
     @property
@@ -561,7 +575,8 @@ class ReplaceableWitness:
         return await self._request(lambda client: client.create_guarded(key, value, guard, expected))
 
     async def _request(self, send: Callable[[WitnessClient], Awaitable[T]]) -> T:
-        client, endpoints = self._client, self.endpoints
+        client = self._client
+        endpoints = self.endpoints
         self._requests[client] += 1
         try:
             result = await send(client)

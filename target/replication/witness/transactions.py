@@ -155,7 +155,8 @@ def _written_keys(operation: _Operation) -> set[bytes]:
 
 def _parse_comparison(request: object) -> tuple[bytes, bytes | None]:
     fields = _fields(request, "key", "target", "result", "value", "version")
-    key, target = _key(fields), fields.get("target", "VERSION")
+    key = _key(fields)
+    target = fields.get("target", "VERSION")
     if fields.get("result", "EQUAL") == "EQUAL":
         if target == "VALUE":
             return key, _decode(fields, "value")

@@ -43,11 +43,14 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
 
     The CDB usage mask has already rejected a non-zero ATOMIC BOUNDARY.
     """
-    lu, task, cdb = context.lu, context.task, context.cdb
+    lu = context.lu
+    task = context.task
+    cdb = context.cdb
     check_supported(context.row, lu)
     volume = lu.volume
     assert isinstance(volume, AtomicVolume)  # check_supported() has checked this
-    lba, count = int.from_bytes(cdb[2:10], "big"), cdb[12] << 8 | cdb[13]
+    lba = int.from_bytes(cdb[2:10], "big")
+    count = cdb[12] << 8 | cdb[13]
     check_range(lu, lba, count)
     length = count * lu.block_length
     max_bytes = min(lu.max_transfer_bytes, MAXIMUM_ATOMIC_WRITE_BYTES)
@@ -121,7 +124,8 @@ async def _enable_read_locking(lu: LogicalUnit, task: ScsiTask) -> None:
 
 async def orwrite(context: CommandContext) -> TaskOutcome:
     """Execute ORWRITE(16): OR the Data-Out into the blocks as one uninterrupted operation (SBC-3 5.6)."""
-    lu, task = context.lu, context.task
+    lu = context.lu
+    task = context.task
     flags, lba, count = parse_transfer(context)
     length = count * lu.block_length
     data = get_data_out(context, length)

@@ -93,7 +93,9 @@ async def write_blocks(
     if data and lu.pair is not None and (is_awaited(lu, task) or _must_queue(lu, lu.pair, lba, len(data))):
         await _write_queued(lu, lu.pair, task, lba, memoryview(data), fua=fua or lu.is_write_through)
     elif data:
-        length, block_length, ranges = len(data), lu.block_length, lu.range_lock
+        length = len(data)
+        block_length = lu.block_length
+        ranges = lu.range_lock
         end = lba + length // block_length
         epoch: int | None = None
         if ranges.exclusive:
@@ -128,7 +130,8 @@ async def _write_queued(
     The exclusive lock keeps overlapping writes in their order of arrival. Otherwise a write could wait here until its
     host has retried it at the peer, and then overwrite newer data. The lock delays neither reads nor a resync.
     """
-    epoch, start = lu.pair_epoch, 0
+    epoch = lu.pair_epoch
+    start = 0
     held = await lu.range_lock.acquire_exclusive(lba, lba + len(data) // lu.block_length)
     try:
         with pair.link_transfer(from_peer=task.nexus is PEER_NEXUS) as transfer:
@@ -138,7 +141,8 @@ async def _write_queued(
                 if not pair.is_write_still_valid(epoch):
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
                 if not task.is_aborted:
-                    offset, piece = lba * lu.block_length + start, data[start : start + length]
+                    offset = lba * lu.block_length + start
+                    piece = data[start : start + length]
                     await write_awaited(lu, task, offset, partial(lu.volume.write, offset, piece, fua=fua))
                 start += length
     finally:
@@ -158,7 +162,8 @@ async def write_bytes(
     lu: LogicalUnit, task: ScsiTask, lba: int, data: Buffer, transfer_length_bytes: int = 0, *, fua: bool
 ) -> TaskOutcome:
     """Write ``data`` at ``lba`` and return a GOOD outcome. A partial last block is written by read-modify-write."""
-    block_length, epoch = lu.block_length, lu.pair_epoch
+    block_length = lu.block_length
+    epoch = lu.pair_epoch
     last = len(data) // block_length
     outcome = await write_blocks(lu, task, lba, memoryview(data)[: last * block_length], transfer_length_bytes, fua=fua)
     rest = memoryview(data)[last * block_length :]
@@ -190,7 +195,9 @@ def read(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     lu = context.lu
     if flags & FUA or lu.range_lock.read_locking is not None:
         return _read(lu, flags, lba, count)
-    direct, offset, length = lu.direct_volume, lba * lu.block_length, count * lu.block_length
+    direct = lu.direct_volume
+    offset = lba * lu.block_length
+    length = count * lu.block_length
     if direct is not None:
         if context.task.can_zero_copy and (file_range := direct.file_range_now(offset, length)) is not None:
             return TaskOutcome(_GOOD, b"", b"", length, file_range)
@@ -221,7 +228,8 @@ async def _read(lu: LogicalUnit, flags: int, lba: int, count: int) -> TaskOutcom
 
 async def read_blocks(lu: LogicalUnit, lba: int, count: int) -> Buffer:
     """Read whole blocks. A concurrent WRITE ATOMIC is seen completely or not at all (SBC-4 4.29.3.2)."""
-    ranges, block_length = lu.range_lock, lu.block_length
+    ranges = lu.range_lock
+    block_length = lu.block_length
     if ranges.read_locking is None:
         return await lu.volume.read(lba * block_length, count * block_length)
     held = await ranges.acquire_shared(lba, lba + count)
@@ -234,13 +242,17 @@ async def read_blocks(lu: LogicalUnit, lba: int, count: int) -> Buffer:
 def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     """Execute WRITE(6/10/12/16) (SBC-3 5.30 to 5.33)."""
     flags, lba, count = parse_transfer(context)
-    lu, data = context.lu, context.task.data_out
-    direct, offset, length = lu.direct_volume, lba * lu.block_length, count * lu.block_length
+    lu = context.lu
+    data = context.task.data_out
+    direct = lu.direct_volume
+    offset = lba * lu.block_length
+    length = count * lu.block_length
     fua = flags & FUA != 0 or lu.is_write_through
     if len(data) != length:
         return write_bytes(lu, context.task, lba, get_data_out(context, length), length, fua=fua)
     if 0 < length <= MAX_VOLUME_WRITE_BYTES and not (lu.range_lock.exclusive or context.task.is_aborted):
-        outcome, writes = TaskOutcome(_GOOD, b"", b"", length), [(offset, data)]
+        outcome = TaskOutcome(_GOOD, b"", b"", length)
+        writes = [(offset, data)]
         if direct is not None and not fua and direct.write_now(writes):
             return outcome  # no range lock was needed, because no other command ran meanwhile
         if lu.range_lock.exclusive:  # the write has stalled and failed, and those commands are waiting for this one
@@ -275,7 +287,8 @@ async def verify(context: CommandContext) -> TaskOutcome:
     BYTCHK 0 checks that the blocks are readable, 1 compares them with the Data-Out, and 3 compares each block with a
     single Data-Out block.
     """
-    lu, task = context.lu, context.task
+    lu = context.lu
+    task = context.task
     flags, lba, count = decode_block_cdb(context.cdb)
     byte_check = flags >> 1 & 0x03
     if byte_check == 2:
@@ -328,8 +341,10 @@ def _check_equal(actual: Buffer, expected: Buffer, wrap: int = 0) -> None:
 
 def find_first_difference(one: Buffer, other: Buffer) -> int:
     """Return the index of the first differing byte. The buffers must have equal lengths and must differ."""
-    low, high = 0, len(one)
-    one, other = memoryview(one), memoryview(other)
+    low = 0
+    high = len(one)
+    one = memoryview(one)
+    other = memoryview(other)
     while high - low > 1:  # binary search: comparing slices is much faster than a loop over bytes
         middle = (low + high) // 2
         if one[low:middle] == other[low:middle]:
@@ -344,8 +359,11 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
 
     The Data-Out holds the expected data, followed by the new data.
     """
-    lu, task, cdb = context.lu, context.task, context.cdb
-    lba, count = int.from_bytes(cdb[2:10], "big"), cdb[13]
+    lu = context.lu
+    task = context.task
+    cdb = context.cdb
+    lba = int.from_bytes(cdb[2:10], "big")
+    count = cdb[13]
     if count > lu.limits.maximum_compare_and_write_length:
         raise invalid_field(13)
     check_range(lu, lba, count)

@@ -23,8 +23,11 @@ _ECHO_SUPPORTED_EBOS = 0x01
 
 
 async def read_buffer(context: CommandContext) -> TaskOutcome:
-    cdb, buffers, nexus = context.cdb, context.lu.diagnostic_buffers, context.task.nexus
-    mode, allocation_length = cdb[1] & 0x1F, int.from_bytes(cdb[6:9], "big")
+    cdb = context.cdb
+    buffers = context.lu.diagnostic_buffers
+    nexus = context.task.nexus
+    mode = cdb[1] & 0x1F
+    allocation_length = int.from_bytes(cdb[6:9], "big")
     match mode:
         case BufferMode.DATA:
             offset = _parse_offset(context)
@@ -47,8 +50,10 @@ async def read_buffer(context: CommandContext) -> TaskOutcome:
 
 
 async def write_buffer(context: CommandContext) -> TaskOutcome:
-    cdb, buffers = context.cdb, context.lu.diagnostic_buffers
-    mode, length = cdb[1] & 0x1F, int.from_bytes(cdb[6:9], "big")
+    cdb = context.cdb
+    buffers = context.lu.diagnostic_buffers
+    mode = cdb[1] & 0x1F
+    length = int.from_bytes(cdb[6:9], "big")
     match mode:
         case BufferMode.DATA:
             offset = _parse_offset(context)

@@ -167,7 +167,8 @@ async def _send(
 
     The command is HEAD OF QUEUE, because it would deadlock behind an ORDERED command that waits for this copy.
     """
-    nexus, length = context.task.nexus, 0 if data_out is not None else CHUNK_BYTES
+    nexus = context.task.nexus
+    length = 0 if data_out is not None else CHUNK_BYTES
     units = context.server.visible_units(nexus)
     if units.get(unit.lun) is not unit or units.get(context.lu.lun) is not context.lu:
         # An LU was removed or hidden during the copy. Its LUN may now belong to a different LU.
@@ -176,9 +177,11 @@ async def _send(
         raise CopyAborted(AscAscq.COPY_TARGET_DEVICE_NOT_REACHABLE, error, field_pointer=pointer)
     task = CopyManagerTask(nexus, unit.lun, _NO_TAG, cdb, data_out or b"", length, TaskAttribute.HEAD_OF_QUEUE)
     outcome = await context.server.execute(task)
-    status, sense = outcome.status, bytes(outcome.sense)
+    status = outcome.status
+    sense = bytes(outcome.sense)
     if task.is_aborted:  # by a reset of that LU or by a PREEMPT AND ABORT
-        status, sense = ScsiStatus.TASK_ABORTED, b""
+        status = ScsiStatus.TASK_ABORTED
+        sense = b""
     if status is not ScsiStatus.GOOD:
         remaining = (segment_copy.length_bytes - segment_copy.done_bytes) // segment_copy.destination.block_length
         error = SegmentError(segment_copy.number, data_out is not None, status, sense)

@@ -23,8 +23,11 @@ _UNUSED_SELF_TEST = bytes(16)
 async def log_sense(context: CommandContext) -> TaskOutcome:
     """Execute LOG SENSE. The CDB usage mask has already rejected SP, because parameters cannot be saved."""
     cdb = context.cdb
-    page_control, page_code, subpage = PageControl(cdb[2] >> 6), cdb[2] & 0x3F, cdb[3]
-    pointer, allocation_length = cdb[5] << 8 | cdb[6], cdb[7] << 8 | cdb[8]
+    page_control = PageControl(cdb[2] >> 6)
+    page_code = cdb[2] & 0x3F
+    subpage = cdb[3]
+    pointer = cdb[5] << 8 | cdb[6]
+    allocation_length = cdb[7] << 8 | cdb[8]
     if page_code == LogPage.SUPPORTED_PAGES:
         return context.data_in(_build_supported_pages(subpage, pointer), allocation_length)
     if page_code not in list(LogPage):
@@ -70,8 +73,11 @@ async def log_select(context: CommandContext) -> TaskOutcome:
 
     After a reset, other nexuses get the unit attention LOG PARAMETERS CHANGED (6/2A/02).
     """
-    lu, cdb = context.lu, context.cdb
-    page_control, page_code, subpage = cdb[2] >> 6, cdb[2] & 0x3F, cdb[3]
+    lu = context.lu
+    cdb = context.cdb
+    page_control = cdb[2] >> 6
+    page_code = cdb[2] & 0x3F
+    subpage = cdb[3]
     if cdb[7] or cdb[8]:
         raise invalid_field(7)  # counters cannot be set from a parameter list
     # SPC-4 table 180: PCR, or a PC field of 11b (default values), resets the parameters of the selected page.

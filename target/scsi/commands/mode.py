@@ -25,10 +25,13 @@ _CURRENT, _CHANGEABLE, _DEFAULT, _SAVED = range(4)
 
 
 async def mode_sense(context: CommandContext) -> TaskOutcome:
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     six = cdb[0] == OperationCode.MODE_SENSE_6
     allocation_length = cdb[4] if six else cdb[7] << 8 | cdb[8]
-    page_control, page_code, subpage = cdb[2] >> 6, cdb[2] & 0x3F, cdb[3]
+    page_control = cdb[2] >> 6
+    page_code = cdb[2] & 0x3F
+    subpage = cdb[3]
     if page_control == _SAVED:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.SAVING_PARAMETERS_NOT_SUPPORTED)
     layouts = _select_layouts(lu, page_code, subpage)
@@ -85,7 +88,8 @@ async def mode_select(context: CommandContext) -> TaskOutcome:
 
     After a change, other nexuses get the unit attention MODE PARAMETERS CHANGED (6/2A/01).
     """
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     six = cdb[0] == OperationCode.MODE_SELECT_6
     length = cdb[4] if six else cdb[7] << 8 | cdb[8]
     if not cdb[1] & 0x10:  # PF 0 selects vendor-specific pages, which are unsupported
@@ -158,7 +162,8 @@ def _parse_pages(lu: LogicalUnit, parameters: bytes, offset: int) -> dict[int, b
 
 def _find_layout(lu: LogicalUnit, parameters: bytes, offset: int) -> ModePageLayout:
     """Return the layout of the mode page at ``offset``. Raises ``CheckCondition`` for an unknown page."""
-    page_code, subpage = parameters[offset] & 0x3F, 0
+    page_code = parameters[offset] & 0x3F
+    subpage = 0
     if parameters[offset] & SUBPAGE_FORMAT:
         if offset + 1 == len(parameters):
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)

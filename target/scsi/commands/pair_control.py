@@ -181,7 +181,8 @@ def _authorize(context: CommandContext, command: PairControlOut) -> PairControlO
 
     Pair control ignores reservations and can overwrite the volume, so it would let a fenced host roll a volume back.
     """
-    server, nexus = context.server, context.task.nexus
+    server = context.server
+    nexus = context.task.nexus
     if server.permits(nexus, Privilege.CONTROL_PAIRS) or _is_shim_arbitration(context, command):
         return command
     if server.is_read_only(nexus):
@@ -215,7 +216,9 @@ def _is_shim_arbitration(context: CommandContext, command: PairControlOut) -> bo
 
     A fenced host can read its shim's secret, so these commands must achieve no more than its own RESERVE and RELEASE.
     """
-    server, nexus, lu = context.server, context.task.nexus, context.lu
+    server = context.server
+    nexus = context.task.nexus
+    lu = context.lu
     if command.service_action not in _ARBITRATION_ACTIONS or command.options or not command.parameter_list_length:
         return False
     host = decode_claim(context.parameter_list(command.parameter_list_length))
@@ -275,7 +278,8 @@ async def _execute_local_action(context: CommandContext, command: PairControlOut
 
 
 def _set_faults(context: CommandContext, parameter_list: Buffer) -> None:
-    faults, lun = context.server.faults, context.lu.lun
+    faults = context.server.faults
+    lun = context.lu.lun
     if not faults.allows_set_faults:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
     try:

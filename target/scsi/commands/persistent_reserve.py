@@ -37,7 +37,8 @@ log = logging.getLogger("pairvol.scsi")
 
 async def persistent_reserve_in(context: CommandContext) -> TaskOutcome:
     """Execute PERSISTENT RESERVE IN. Under a SCSI-2 reservation it conflicts, even for the holder (SPC-2 5.5.1)."""
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     if lu.coordinator is not None:
         try:
             await lu.coordinator.wait_reservations_settled()
@@ -110,7 +111,8 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
     reservation lock (SPC-4 5.13.1). Aborted commands are awaited after the lock is released, because they may be
     waiting for it.
     """
-    lu, task = context.lu, context.task
+    lu = context.lu
+    task = context.task
     request = _parse_request(context)
     if lu.coordinator is not None:
         return await replicate_reservation(context, lu.coordinator, request)
@@ -136,7 +138,8 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
 
 
 def _parse_request(context: CommandContext) -> PrOutRequest:
-    cdb, task = context.cdb, context.task
+    cdb = context.cdb
+    task = context.task
     length = int.from_bytes(cdb[5:9], "big")
     if length > MAXIMUM_LIST_LENGTH:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)

@@ -49,7 +49,8 @@ async def test_unit_ready(context: CommandContext) -> TaskOutcome:
 
 async def request_sense(context: CommandContext) -> TaskOutcome:
     """Execute REQUEST SENSE. A pending unit attention is returned as data and cleared (SPC-4 6.39)."""
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     context.server.lun_identities.record_use(context.task.nexus, lu)
     condition = lu.unit_attentions.take(context.task.nexus)
     if condition is not None:
@@ -66,7 +67,9 @@ async def request_sense(context: CommandContext) -> TaskOutcome:
 
 async def inquiry(context: CommandContext) -> TaskOutcome:
     """Execute INQUIRY: return standard data, or one VPD page if EVPD is set (SPC-4 6.4)."""
-    lu, cdb, nexus = context.lu, context.cdb, context.task.nexus
+    lu = context.lu
+    cdb = context.cdb
+    nexus = context.task.nexus
     allocation_length = cdb[3] << 8 | cdb[4]
     if not cdb[1] & 0x01:
         if cdb[2]:
@@ -140,10 +143,12 @@ async def start_stop_unit(context: CommandContext) -> TaskOutcome:
 
     Stopping a removable LU only flushes it, as libiscsi's NoLoej test expects. An eject takes it out of service.
     """
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     if cdb[4] & 0xF0:
         return TaskOutcome()
-    start, load_eject = bool(cdb[4] & 0x01), bool(cdb[4] & 0x02)
+    start = bool(cdb[4] & 0x01)
+    load_eject = bool(cdb[4] & 0x02)
     if not start and not cdb[4] & 0x04:  # NO_FLUSH
         await lu.volume.flush()
     if lu.is_removable:
@@ -207,7 +212,8 @@ async def report_supported_operation_codes(context: CommandContext) -> TaskOutco
     """Execute REPORT SUPPORTED OPERATION CODES for all commands or one, per REPORTING OPTIONS (SPC-4 6.34)."""
     cdb = context.cdb
     with_timeouts = bool(cdb[2] & _RCTD)
-    options, operation_code = cdb[2] & 0x07, cdb[3]
+    options = cdb[2] & 0x07
+    operation_code = cdb[3]
     service_action = cdb[4] << 8 | cdb[5]
     allocation_length = int.from_bytes(cdb[6:10], "big")
     rows = list_commands(context.server.command_rows, context.lu)

@@ -48,7 +48,9 @@ async def _slow_piece(lu: LogicalUnit, task: ScsiTask, count: int) -> AsyncItera
     The caller must hold no range lock, because an admitted piece may be waiting for it. Pieces are admitted in order
     of arrival, so a command cannot fall behind its own retry on another path.
     """
-    limit, epoch, wakeup = lu.slow_pieces, lu.pair_epoch, Event()
+    limit = lu.slow_pieces
+    epoch = lu.pair_epoch
+    wakeup = Event()
     task.on_abort = wakeup.set
     try:
         held = await limit.acquire_until(count * lu.block_length, wakeup)
@@ -69,7 +71,9 @@ async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *,
     Zeros are written in short pieces, because a store may have to write each of them. An unmap uses such pieces while
     the volume unmaps slowly, and then one for the rest.
     """
-    first, end, step = lba, lba + count, UNMAP_PIECE_BYTES // lu.block_length
+    first = lba
+    end = lba + count
+    step = UNMAP_PIECE_BYTES // lu.block_length
     zero = lu.volume.unmap if is_unmap else cast(ZeroingVolume, lu.volume).write_zeros
     while first < end and not task.is_aborted and (not is_unmap or _is_slow(lu.volume, is_first_piece=first == lba)):
         boundary = end if end - first <= step else first - first % step + step
@@ -86,7 +90,9 @@ async def _zero_piece(
     lu: LogicalUnit, task: ScsiTask, first: int, end: int, zero: Callable[[int, int], Awaitable[None]]
 ) -> None:
     """Call ``zero`` for blocks under a range lock, so that COMPARE AND WRITE excludes it like a write."""
-    ranges, epoch, offset = lu.range_lock, lu.pair_epoch, first * lu.block_length
+    ranges = lu.range_lock
+    epoch = lu.pair_epoch
+    offset = first * lu.block_length
     write = partial(zero, offset, (end - first) * lu.block_length)
     is_flagged = is_awaited(lu, task) and not lu.is_write_through  # the peer must wait for the flush
     held = await (ranges.acquire_exclusive if is_flagged else ranges.acquire_shared)(first, end)
@@ -109,7 +115,8 @@ async def _anchor_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int) 
 
 async def unmap(context: CommandContext) -> TaskOutcome:
     """Execute UNMAP. All descriptors are validated before the first takes effect (SBC-3 5.28)."""
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     check_supported(context.row, lu)
     length = cdb[7] << 8 | cdb[8]
     if length == 0:
@@ -137,14 +144,16 @@ async def unmap(context: CommandContext) -> TaskOutcome:
 
 def _merge_adjacent(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
     """Merge consecutive (LBA, count) ranges. This saves system calls and frees pages that span two ranges."""
-    lba, count = 0, 0
+    lba = 0
+    count = 0
     for next_lba, next_count in ranges:
         if next_lba == lba + count:
             count += next_count
             continue
         if count:
             yield lba, count
-        lba, count = next_lba, next_count
+        lba = next_lba
+        count = next_count
     if count:
         yield lba, count
 
@@ -158,7 +167,8 @@ async def write_same(context: CommandContext) -> TaskOutcome:
     A block count of 0 means "to the end of the LU". A thin LU rejects that (WSNZ 1), because hosts use WRITE SAME for
     discards and an empty discard must not erase the rest of the disk.
     """
-    lu, task = context.lu, context.task
+    lu = context.lu
+    task = context.task
     flags, lba, count = decode_block_cdb(context.cdb)
     no_data = context.cdb[0] == OperationCode.WRITE_SAME_16 and bool(flags & NDOB)
     if flags & UNMAP_BIT and not lu.is_thin:
@@ -195,8 +205,10 @@ async def _fill(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, pattern: 
 
 async def get_lba_status(context: CommandContext) -> TaskOutcome:
     """Execute GET LBA STATUS. The number of extents is limited by the allocation length, and to 1024 (SBC-3 5.4)."""
-    lu, cdb = context.lu, context.cdb
-    lba, allocation_length = int.from_bytes(cdb[2:10], "big"), int.from_bytes(cdb[10:14], "big")
+    lu = context.lu
+    cdb = context.cdb
+    lba = int.from_bytes(cdb[2:10], "big")
+    allocation_length = int.from_bytes(cdb[10:14], "big")
     check_range(lu, lba, 1)
     wanted = min(max((allocation_length - 8) // 16, 1), _MAXIMUM_STATUS_DESCRIPTORS)
     blocks = min(lu.block_count - lba, 0xFFFFFFFF)

@@ -56,7 +56,8 @@ def report_persist_failure(context: CommandContext, error: MediumFailure) -> Che
 
 async def reserve(context: CommandContext) -> TaskOutcome:
     """Execute RESERVE(6/10). The CDB usage mask has already rejected third-party and extent reservations."""
-    lu, task = context.lu, context.task
+    lu = context.lu
+    task = context.task
     for other in lu.unit_attentions.nexuses:
         if other.initiator_name == task.nexus.initiator_name and not context.server.is_logged_in(other):
             # An ended session of the same host still has commands in flight. Avoid a conflict with that session.
@@ -82,7 +83,8 @@ async def release(context: CommandContext) -> TaskOutcome:
     The LU's pair is notified even if the sender is not the holder. A reset clears the reservation but not the ownership
     of a quorum volume, and the owner must still be able to give up that ownership.
     """
-    lu, nexus = context.lu, context.task.nexus
+    lu = context.lu
+    nexus = context.task.nexus
     if lu.coordinator is not None and lu.coordinator.replicates_reserve:
         request = PrOutRequest(nexus, context.task.tag, Scsi2Action.RELEASE)
         return await replicate_reservation(context, lu.coordinator, request)

@@ -35,7 +35,8 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 async def overwrite(context: CommandContext) -> TaskOutcome:
     """Execute SANITIZE with the OVERWRITE service action (SBC-3 5.24.2.2)."""
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     check_supported(context.row, lu)
     length = cdb[7] << 8 | cdb[8]
     if not 4 < length < lu.block_length + 5:
@@ -64,7 +65,8 @@ async def cryptographic_erase(context: CommandContext) -> TaskOutcome:
 
 async def _erase(context: CommandContext, method: EraseMethod) -> TaskOutcome:
     """Execute a SANITIZE service action that has no parameter list, if the LU supports it."""
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     if not is_supported(context.row, lu):
         raise invalid_field(1, 4)
     if cdb[7] or cdb[8]:
@@ -79,7 +81,8 @@ async def exit_failure_mode(context: CommandContext) -> TaskOutcome:
 
     Clears a failed sanitize operation if it was started with AUSE. Succeeds without effect if there is no failure.
     """
-    lu, cdb = context.lu, context.cdb
+    lu = context.lu
+    cdb = context.cdb
     if cdb[7] or cdb[8]:
         raise invalid_field(7)
     failed = lu.operation
@@ -102,7 +105,9 @@ async def _sanitize(context: CommandContext, operation: MediumOperation, length:
 
 async def format_unit(context: CommandContext) -> TaskOutcome:
     """Execute FORMAT UNIT (SBC-3 5.3). Without an initialization pattern, all blocks read as zeros afterwards."""
-    lu, cdb, data = context.lu, context.cdb, bytes(context.task.data_out)
+    lu = context.lu
+    cdb = context.cdb
+    data = bytes(context.task.data_out)
     request = Format()
     if cdb[1] & FORMAT_FMTDATA:
         request = parse_format(data, lu.block_length, long_list=bool(cdb[1] & FORMAT_LONGLIST))
@@ -116,7 +121,8 @@ async def _run_operation(
     context: CommandContext, operation: MediumOperation, length: int, *, immediate: bool
 ) -> TaskOutcome:
     """Start the operation and, unless ``immediate``, wait for it. An abort ends the wait, not the operation."""
-    lu, task = context.lu, context.task
+    lu = context.lu
+    task = context.task
     if lu.pair is not None:
         _check_unpaired(lu.pair)
     background = BackgroundOperation(lu, operation)

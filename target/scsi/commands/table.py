@@ -35,7 +35,10 @@ Handler: TypeAlias = Callable[[CommandContext], Awaitable[TaskOutcome] | TaskOut
 A handler reports failure by raising ``CheckCondition`` or a ``VolumeError``; the device server builds the sense data.
 """
 
-SHORT_TIMEOUT, IO_TIMEOUT, LONG_TIMEOUT, SANITIZE_TIMEOUT = 10, 30, 120, 24 * 3600
+SHORT_TIMEOUT = 10
+IO_TIMEOUT = 30
+LONG_TIMEOUT = 120
+SANITIZE_TIMEOUT = 24 * 3600
 """Recommended timeouts in seconds: no I/O; I/O, possibly replicated; I/O of up to 1 GiB; the whole volume."""
 
 # CDB usage of LBA and TRANSFER LENGTH from byte 2 on, by CDB length. The LBA of READ(6) starts in byte 1.
@@ -44,10 +47,15 @@ GROUP_NUMBER = {6: "", 10: "00000000 3f", 12: "0000000000000000 3f", 16: "000000
 """By CDB length, the hexadecimal mask of the ignored GROUP NUMBER field, starting at CDB byte 2 (SBC-3 4.23)."""
 
 _C = OperationCode
-_IN, _OUT, _NO_DATA = DataDirection.IN, DataDirection.OUT, DataDirection.NONE
-_READ, _WRITE = MediumAccess.READ, MediumAccess.WRITE
-_ALLOWED, _STATUS = ReservationRule.ALLOWED, ReservationRule.STATUS
-_AS_READ, _AS_WRITE = ReservationRule.READ, ReservationRule.WRITE
+_IN = DataDirection.IN
+_OUT = DataDirection.OUT
+_NO_DATA = DataDirection.NONE
+_READ = MediumAccess.READ
+_WRITE = MediumAccess.WRITE
+_ALLOWED = ReservationRule.ALLOWED
+_STATUS = ReservationRule.STATUS
+_AS_READ = ReservationRule.READ
+_AS_WRITE = ReservationRule.WRITE
 _REPORT_OPCODES = MaintenanceIn.REPORT_SUPPORTED_OPERATION_CODES
 _REPORT_FUNCTIONS = MaintenanceIn.REPORT_SUPPORTED_TASK_MANAGEMENT_FUNCTIONS
 

@@ -19,7 +19,8 @@ from target.scsi.unit.task import TaskOutcome
 
 async def report_target_port_groups(context: CommandContext) -> TaskOutcome:
     """Execute REPORT TARGET PORT GROUPS, including the groups of the peer or of other gateways."""
-    cdb, groups = context.cdb, report_groups(context.server, context.lu, context.task.nexus)
+    cdb = context.cdb
+    groups = report_groups(context.server, context.lu, context.task.nexus)
     extended = cdb[1] >> 5 == EXTENDED_HEADER
     data = encode_target_port_groups(groups, extended_header=extended)
     return context.data_in(data, int.from_bytes(cdb[6:10], "big"))

@@ -96,7 +96,8 @@ class TargetPortGroups:
         """Set the states of existing groups and return the entries of ``states`` that differed from the old state."""
         changed = {group: state for group, state in states.items() if self._states[group] is not state}
         for group, state in changed.items():
-            self._states[group], self._status[group] = state, status
+            self._states[group] = state
+            self._status[group] = status
         self._update_inaccessible()
         if changed:
             self.on_change()
@@ -158,7 +159,8 @@ def _cap_state(group: TargetPortGroup, best: AccessState) -> TargetPortGroup:
 
 
 def _is_allowed(state: AccessState, row: CommandRow, cdb: bytes) -> bool:
-    code, key = row.operation_code, (row.operation_code, row.service_action)
+    code = row.operation_code
+    key = (row.operation_code, row.service_action)
     if key in _ALLOWED_IN_ANY_STATE or code in _PAIR_CONTROL:
         return True
     if code in _BUFFER_OPCODES:

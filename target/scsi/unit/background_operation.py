@@ -141,7 +141,8 @@ class BackgroundOperation:
 
         Raises ``VolumeError`` if the record cannot be saved, in which case the operation has not started.
         """
-        lu, previous = self._lu, self._lu.operation
+        lu = self._lu
+        previous = self._lu.operation
         lu.operation = self  # first, to block new commands
         try:
             await blockers
@@ -209,7 +210,8 @@ class BackgroundOperation:
             )
 
     async def _process_passes(self) -> None:
-        lu, operation = self._lu, self.operation
+        lu = self._lu
+        operation = self.operation
         if operation.is_sanitize and lu.erase_snapshots is not None:
             await lu.erase_snapshots()  # first, or the passes would copy the data to them
         if operation.is_sanitize and isinstance(lu.volume, AtomicVolume):
@@ -232,7 +234,8 @@ class BackgroundOperation:
             self.wake_waiters()
 
     async def _process_chunk(self, pass_index: int, position: int) -> int:
-        lu, operation = self._lu, self.operation
+        lu = self._lu
+        operation = self.operation
         remaining = operation.size_bytes - position
         if operation.method is EraseMethod.CRYPTOGRAPHIC_ERASE:
             assert isinstance(lu.volume, EncryptingVolume)  # is_supported() has checked this

@@ -50,7 +50,8 @@ class IoStatistics:
     """The I/O counters of one logical unit. ``clock`` returns the event loop's time in seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self.reads, self.writes = IoCounters(), IoCounters()
+        self.reads = IoCounters()
+        self.writes = IoCounters()
         self.claims_won = self.claims_withdrawn = 0
         """Counts of hosts' ownership claims on a quorum volume: those that succeeded and those that were withdrawn."""
         self._clock = clock
@@ -58,7 +59,8 @@ class IoStatistics:
 
     def add(self, commands: int, length_bytes: int, writes: bool, since: float) -> None:
         """Count ``commands`` commands that started at ``since`` and end now. ``length_bytes`` is their total size."""
-        counters, seconds = self.writes if writes else self.reads, self._clock() - since
+        counters = self.writes if writes else self.reads
+        seconds = self._clock() - since
         counters.buckets[bisect_left(LATENCY_BUCKETS_SECONDS, seconds)] += commands
         counters.total_bytes += length_bytes
         counters.total_seconds += seconds * commands

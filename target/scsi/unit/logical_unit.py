@@ -370,7 +370,8 @@ class LogicalUnit:
         """The I/O counters. None until statistics are first requested, because counting costs CPU time."""
         self.block_length = volume.block_length
         self.physical_block_length = physical_block_length or volume.block_length
-        self.is_removable, self.is_thin = removable, thin
+        self.is_removable = removable
+        self.is_thin = thin
         self.features = features
         own_field = LBPME_LBPRZ if thin else 0
         self.provisioning_field = own_field if features.provisioning_field is None else features.provisioning_field
@@ -439,7 +440,8 @@ class LogicalUnit:
         """
 
     def _set_limits(self, *, is_atomic: bool) -> None:
-        features, block_length = self.features, self.block_length
+        features = self.features
+        block_length = self.block_length
         self.limits = features.limits or default_limits(
             block_length, self.physical_block_length, is_thin=self.is_thin, is_atomic=is_atomic
         )
@@ -472,7 +474,8 @@ class LogicalUnit:
 
     def lock_span(self, writes: Sequence[tuple[int, Buffer]]) -> BlockRange:
         """Take one shared range lock that spans all ``writes``. The LU must have no exclusive range lock."""
-        first, end = writes[0][0], 0
+        first = writes[0][0]
+        end = 0
         for offset, data in writes:  # min() and max() would take twice as long
             if offset < first:
                 first = offset

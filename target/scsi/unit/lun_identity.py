@@ -56,7 +56,8 @@ class LunIdentities:
 
     def list_stale_initiators(self, unit: LogicalUnit) -> list[str]:
         """Return the initiators that remember another disk at the LU's LUN, and have not found the present one."""
-        records, wwid = (*self._active.items(), *self._lost.items()), _get_wwid(unit)
+        records = (*self._active.items(), *self._lost.items())
+        wwid = _get_wwid(unit)
         known = {(nexus.initiator_name, wwids[unit.lun]) for nexus, wwids in records if unit.lun in wwids}
         return sorted({name for name, _ in known if (name, wwid) not in known})
 
@@ -115,7 +116,8 @@ class LunIdentities:
             self.record_use(nexus, unit)
 
     def _record_wwid(self, nexus: ITNexus, unit: LogicalUnit) -> None:
-        units, wwid = self._active.get(nexus), _get_wwid(unit)
+        units = self._active.get(nexus)
+        wwid = _get_wwid(unit)
         if units is not None and units.get(unit.lun) != wwid:
             units[unit.lun] = wwid
             self.on_change(nexus)
@@ -126,7 +128,8 @@ class LunIdentities:
         A flagged nexus has a stale LUN mapping, and its I/O is rejected until it rescans. Called when the LU becomes
         visible to the nexus and when the identity of the LU changes.
         """
-        units, unread = self._active.get(nexus, {}), self._unread.get(nexus, set())
+        units = self._active.get(nexus, {})
+        unread = self._unread.get(nexus, set())
         is_stale_at_peer = nexus.initiator_name in self.stale_at_peer.get(unit.lun, ())
         if is_stale_at_peer and (unit.lun not in units or unit.lun in unread):
             units[unit.lun] = _EARLIER_WWID

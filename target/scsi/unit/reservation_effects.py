@@ -35,7 +35,8 @@ class LocalReservations:
 
     def find_isids(self, name: TransportId) -> list[bytes]:
         """Return the ISIDs of all attached or registered ports of the named initiator (SPC-4 7.6.4.6)."""
-        lu, initiator_name = self._lu, normalise_name(name.initiator_name)
+        lu = self._lu
+        initiator_name = normalise_name(name.initiator_name)
         known = {*lu.unit_attentions.nexuses, *lu.reservation.persistent.registrations}
         return sorted({nexus.isid for nexus in known if nexus.initiator_name == initiator_name})
 

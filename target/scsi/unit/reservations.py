@@ -17,7 +17,8 @@ log = logging.getLogger("pairvol.scsi")
 MAX_LOGGED_NEXUSES = 256
 """Maximum number of nexuses logged per LU and reservation state, so that conflicts cannot flood the log."""
 
-_START_AND_POWER_CONDITION, _START = 0xF1, 0x01
+_START_AND_POWER_CONDITION = 0xF1
+_START = 0x01
 _PREVENT = 0x03
 
 

@@ -105,7 +105,9 @@ class TaskSet:
 
     def _split_batches(self) -> None:
         """Replace every batch in the set with its individual tasks."""
-        batches, self._batches, self._batched_count = self._batches, {}, 0
+        batches = self._batches
+        self._batches = {}
+        self._batched_count = 0
         for batch in batches:
             for task in batch.tasks:
                 self.add(task)
@@ -180,7 +182,8 @@ class TaskSet:
             notify()
 
     def _notify(self, key: int) -> None:
-        watchers, self._watchers = self._watchers, []
+        watchers = self._watchers
+        self._watchers = []
         for waiting, notify in watchers:
             waiting.discard(key)
             if waiting:

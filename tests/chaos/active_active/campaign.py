@@ -103,7 +103,8 @@ class Campaign:
 
     async def run(self, faults: list[str], seconds: float) -> Report:
         """Inject the faults in sequence under load, each for 0.5 to 1.5 times ``seconds``, and check the results."""
-        report, numbers = Report(), itertools.count(1)
+        report = Report()
+        numbers = itertools.count(1)
         sites = {"a": self.arrays.a, "b": self.arrays.b}
         self.hosts = [
             Host(f"host-{site}{number}", array, Random(self._random.random()), numbers, self.histories)

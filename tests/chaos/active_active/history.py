@@ -104,7 +104,9 @@ def _with(
 
     If ``unseen`` is true, a dropped write may store an unobserved value at any point.
     """
-    todo, known, done = list(possible), set(possible), set()
+    todo = list(possible)
+    known = set(possible)
+    done = set()
     while todo:
         value, effective = todo.pop()
         if number in effective:

@@ -68,7 +68,8 @@ class Host:
             self._session = None
 
     async def _one(self) -> None:
-        lba, chance = self._random.randrange(BLOCKS), self._random.random()
+        lba = self._random.randrange(BLOCKS)
+        chance = self._random.random()
         if chance < 0.4:
             await self.read(lba)
         elif chance < 0.75:
@@ -77,7 +78,8 @@ class Host:
                 Kind.WRITE, lba, value, 0, write_cdb(lba * _LOGICAL_BLOCKS, _LOGICAL_BLOCKS), _block(value)
             )
         else:
-            value, expected = next(self._numbers), self._seen[lba]
+            value = next(self._numbers)
+            expected = self._seen[lba]
             cdb = b"\x89\0" + (lba * _LOGICAL_BLOCKS).to_bytes(8, "big") + bytes((0, 0, 0, _LOGICAL_BLOCKS, 0, 0))
             await self._change(Kind.SWAP, lba, value, expected, cdb, _block(expected) + _block(value))
 
@@ -94,13 +96,16 @@ class Host:
         return value
 
     async def _change(self, kind: Kind, lba: int, value: int, expected: int, cdb: bytes, data: bytes) -> None:
-        began, ended = time.monotonic(), inf
+        began = time.monotonic()
+        ended = inf
         try:
             outcome = await self._execute(cdb, data, 0)
             if outcome.status == ScsiStatus.GOOD:
-                ended, self._seen[lba] = time.monotonic(), value
+                ended = time.monotonic()
+                self._seen[lba] = value
             elif outcome.status == ScsiStatus.CHECK_CONDITION and outcome.sense[2] & 0xF == _MISCOMPARE:
-                kind, ended = Kind.MISCOMPARE, time.monotonic()
+                kind = Kind.MISCOMPARE
+                ended = time.monotonic()
                 self._seen[lba] = EMPTY
         finally:
             self._note(lba, Operation(self.name, kind, value, expected, began, ended))

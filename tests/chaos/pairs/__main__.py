@@ -18,7 +18,9 @@ from tests.chaos.pairs.campaign import Campaign
 from tests.chaos.pairs.faults import FAULTS
 from tests.chaos.pairs.stage import ARRAY
 
-_FAILED, _USAGE, _INTERRUPTED = 1, 2, 130
+_FAILED = 1
+_USAGE = 2
+_INTERRUPTED = 130
 _SEEDS = 1 << 32
 _CYCLES_MAX = 1_000_000
 

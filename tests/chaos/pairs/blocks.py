@@ -26,7 +26,8 @@ def decode(block: bytes) -> tuple[int, int, int, int] | None:
     """Return (volume, writer, LBA, write number): all 0 for a zeroed block, or None if the block is corrupt."""
     if not any(block):
         return 0, 0, 0, 0
-    body, crc = block[:-_CRC_BYTES], block[-_CRC_BYTES:]
+    body = block[:-_CRC_BYTES]
+    crc = block[-_CRC_BYTES:]
     if zlib.crc32(body).to_bytes(_CRC_BYTES) != crc:
         return None
     magic, volume, writer, lba, number = _HEAD.unpack_from(body)

@@ -104,7 +104,9 @@ class Campaign:
         random = Random(f"{self._seed} cycle {number}")
         second = second_fault(fault, random)
         self.journal.note("cycle", number, fault, second or "")
-        hosts_stop, writers_stop, operator_stop = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        hosts_stop = asyncio.Event()
+        writers_stop = asyncio.Event()
+        operator_stop = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             load = self._load(number)
             hosts = [tasks.create_task(host.run(hosts_stop)) for host in load[0]]
@@ -134,7 +136,8 @@ class Campaign:
         return Random(f"{self._seed} cycle {number} {actor}")
 
     def _load(self, number: int) -> tuple[list[ClusterHost], list[Writer]]:
-        hosts, writers = [], []
+        hosts = []
+        writers = []
         for _, initiator in self._hosts:
             name = initiator.client.name
             quorum = self._volumes[QUORUM.name]
@@ -147,7 +150,9 @@ class Campaign:
         return hosts, writers
 
     async def _second_client(self, random: Random) -> None:
-        chance, pair, site = random.random(), random.choice(DATA), random.choice(SITES)
+        chance = random.random()
+        pair = random.choice(DATA)
+        site = random.choice(SITES)
         if self._qemu is not None and chance < _SECOND_CLIENT:
             self.journal.counts["qemu-img bench runs"] += 1
             if await second_client.run(self._qemu, self._stage.sites[site], pair):

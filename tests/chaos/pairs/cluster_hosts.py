@@ -108,7 +108,8 @@ class ClusterHost:
         """Send a command, record it in the history, and return its SCSI status. Raises SessionError."""
         client = self._initiator.client
         await client.session()
-        number, answer = self._witness.begin(request, self.name), Answer.UNKNOWN
+        number = self._witness.begin(request, self.name)
+        answer = Answer.UNKNOWN
         try:
             outcome = await execute_with_ua_retry(client, QUORUM.lun, cdb, b"", 0, COMMAND_SECONDS)
             answer = Answer.DONE if outcome.status == ScsiStatus.GOOD else Answer.REFUSED
@@ -130,7 +131,8 @@ class ClusterHost:
     async def _write(self) -> None:
         lba = self._random.choice(self._blocks)
         await self._initiator.client.session()
-        number, answer = self._witness.begin(Request.WRITE, self.name), Answer.UNKNOWN
+        number = self._witness.begin(Request.WRITE, self.name)
+        answer = Answer.UNKNOWN
         try:
             outcome = await self._initiator.write(self._volume, range(lba, lba + 1))
             if outcome.status == ScsiStatus.GOOD:

@@ -74,7 +74,8 @@ class Operator:
     async def run(self, stop: asyncio.Event, random: Random) -> None:
         """Split, resync and swap pairs at random until ``stop`` is set."""
         while not stop.is_set():
-            volume, site = random.choice(VOLUMES), random.choice(SITES)
+            volume = random.choice(VOLUMES)
+            site = random.choice(SITES)
             draws = random.random(), random.random()
             try:
                 await self._disturb(volume, site, *draws)
@@ -116,7 +117,8 @@ class Operator:
             await send_pair_control(port, volume.lun, command, b"", _SECONDS)
             return
         await port.session()
-        number, answer = self._witness.begin(request[verb], "operator"), Answer.UNKNOWN
+        number = self._witness.begin(request[verb], "operator")
+        answer = Answer.UNKNOWN
         try:
             await send_pair_control(port, volume.lun, command, b"", _SECONDS)
             answer = Answer.DONE

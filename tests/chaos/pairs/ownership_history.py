@@ -90,7 +90,9 @@ class _World:
                         yield world
 
     def _step(self, pending: _Pending) -> "Iterable[_World]":
-        owner, armed, who = self.owner, self.armed, pending.who
+        owner = self.owner
+        armed = self.armed
+        who = pending.who
         done = pending.at(_Stage.DONE)
         released = (None, True) if owner == who else (owner, armed)
         match pending.request, pending.stage:

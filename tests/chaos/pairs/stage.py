@@ -69,7 +69,8 @@ class Stage(TwoSites[_Array]):
         self.directory = directory
         self.sites = {array.site: Site(array) for array in (self.a, self.b)}
         for array in (self.a, self.b):
-            array.module, array.arguments[:0] = program[0], program[1:]
+            array.module = program[0]
+            array.arguments[:0] = program[1:]
 
     async def start(self) -> Self:
         await super().start()

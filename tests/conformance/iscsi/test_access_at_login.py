@@ -12,7 +12,8 @@ from tests.support.chap_login import ONE_WAY, ChapLogin, counting_bytes
 from tests.support.iscsi_driver import INITIATOR, IQN, NAMES, Driver
 
 DISCOVERY = {"InitiatorName": INITIATOR, "SessionType": "Discovery"}
-LOOPBACK, ELSEWHERE = (ip_network("127.0.0.0/8"),), (ip_network("192.0.2.0/24"),)
+LOOPBACK = (ip_network("127.0.0.0/8"),)
+ELSEWHERE = (ip_network("192.0.2.0/24"),)
 MASK = LunMask(frozenset({1}))
 
 
@@ -53,7 +54,8 @@ def test_names_match_case_insensitively() -> None:
 
 
 def test_first_matching_rule_applies() -> None:
-    open_to_all, with_chap = AccessRule(), ONE_WAY
+    open_to_all = AccessRule()
+    with_chap = ONE_WAY
     assert status_of(open_to_all, with_chap) == LoginStatus.SUCCESS
     assert status_of(with_chap, open_to_all) == LoginStatus.AUTHENTICATION_FAILURE
 

@@ -90,7 +90,8 @@ def test_reflected_challenge_in_upper_case_is_rejected() -> None:
 @pytest.mark.parametrize("first_ends", [False, True])
 def test_challenge_reflected_from_another_connection_is_rejected(first_ends: bool) -> None:
     access = control(MUTUAL)
-    first, second = ChapLogin(access), ChapLogin(access)
+    first = ChapLogin(access)
+    second = ChapLogin(access)
     first_challenge = first.begin()
     if first_ends:
         first.driver.connection.end("gone")

@@ -90,7 +90,8 @@ def test_t_bit_is_honored_only_after_authentication() -> None:
 
 def test_response_to_challenge_of_another_connection_is_rejected() -> None:
     access = control()
-    first, second = ChapLogin(access), ChapLogin(access)
+    first = ChapLogin(access)
+    second = ChapLogin(access)
     challenge = first.begin()
     other = second.begin()
     second.send_keys({"CHAP_N": USER, "CHAP_R": response_to(challenge)}, transit=True)

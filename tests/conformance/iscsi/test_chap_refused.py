@@ -27,7 +27,8 @@ def test_wrong_secret_is_rejected() -> None:
 
 def test_unknown_user_is_indistinguishable_from_wrong_secret() -> None:
     """Neither the response nor the log reveals which credential was wrong."""
-    wrong_secret, wrong_user = ChapLogin(), ChapLogin()
+    wrong_secret = ChapLogin()
+    wrong_user = ChapLogin()
     wrong_secret.authenticate(wrong_secret.begin(), secret=b"some other secret")
     challenge = wrong_user.begin()
     wrong_user.send_keys({"CHAP_N": "jim", "CHAP_R": response_to(challenge)}, transit=True)

@@ -2,8 +2,14 @@
 
 from storage_model.standards.scsi_log import decode_log_page, decode_log_parameters
 
-READ, WRITE, VERIFY = "28 00 00000000 00 0001", "2a 00 00000000 00 0001", "2f 02 00000000 00 0001"
-WRITE_ERRORS, READ_ERRORS, VERIFY_ERRORS, SELF_TESTS, EXCEPTIONS = 0x02, 0x03, 0x05, 0x10, 0x2F
+READ = "28 00 00000000 00 0001"
+WRITE = "2a 00 00000000 00 0001"
+VERIFY = "2f 02 00000000 00 0001"
+WRITE_ERRORS = 0x02
+READ_ERRORS = 0x03
+VERIFY_ERRORS = 0x05
+SELF_TESTS = 0x10
+EXCEPTIONS = 0x2F
 
 
 def log_sense(page, *, subpage=0, control=1, pointer=0, length=0xFFFF):

@@ -10,15 +10,23 @@ from target.scsi.unit.task import ScsiTask
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, Bench
 
 REGISTER, RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER_AND_IGNORE, REGISTER_AND_MOVE = range(8)
-WE, EA, WE_RO, EA_RO, WE_AR, EA_AR = 1, 3, 5, 6, 7, 8
+WE = 1
+EA = 3
+WE_RO = 5
+EA_RO = 6
+WE_AR = 7
+EA_AR = 8
 TYPES = (WE, EA, WE_RO, EA_RO, WE_AR, EA_AR)
-RO, AR = (WE_RO, EA_RO), (WE_AR, EA_AR)
+RO = (WE_RO, EA_RO)
+AR = (WE_AR, EA_AR)
 
 NEXUS_C = ITNexus("iqn.2026-11.org.example:c", b"\x80\0\0\0\0\x03")
 OBSERVER = ITNexus("iqn.2026-11.org.example:observer", b"\x80\0\0\0\0\x0e")
 """A nexus that never registers, so its PR IN commands neither receive nor consume reservation unit attentions."""
 NEXUS_A_OTHER_ISID = ITNexus(NEXUS_A.initiator_name, b"\x80\0\0\0\0\x0a")
-KEY_A, KEY_B, KEY_C = 0xA, 0xB, 0xC
+KEY_A = 0xA
+KEY_B = 0xB
+KEY_C = 0xC
 KEYS = {NEXUS_A: KEY_A, NEXUS_B: KEY_B, NEXUS_C: KEY_C}
 
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT

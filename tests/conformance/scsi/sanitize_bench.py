@@ -57,8 +57,10 @@ class SanitizeBench:
         # The options have different types.
         self.bench: Bench = make_bench(volume or FakeDisk(SIZE, BLOCK), **options)  # type: ignore[arg-type]
         self.lu = self.bench.lu
-        self.store, self.steps = FakeOperationStore(), Steps()
-        self.lu.operation_store, self.lu.throttle = self.store, self.steps
+        self.store = FakeOperationStore()
+        self.steps = Steps()
+        self.lu.operation_store = self.store
+        self.lu.throttle = self.steps
 
     async def fill(self) -> "SanitizeBench":
         await self.bench.volume.write(0, b"k" * SIZE)

@@ -21,7 +21,9 @@ COMMANDS: list[tuple[int, int | None]] = [
     (code, action) for code in sorted(SUPPORTED) for action in (*sorted(SUPPORTED[code]),) or (None,)
 ]
 
-TEN, TWELVE, SIXTEEN = (0x28, 0x2A, 0x2E, 0x2F, 0x34, 0x35, 0x41, 0x42), (0xA8, 0xAA, 0xAE, 0xAF), range(0x88, 0x9D)
+TEN = (0x28, 0x2A, 0x2E, 0x2F, 0x34, 0x35, 0x41, 0x42)
+TWELVE = (0xA8, 0xAA, 0xAE, 0xAF)
+SIXTEEN = range(0x88, 0x9D)
 Bits = tuple[tuple[Container[object], dict[int, int]], ...]
 IGNORED: Bits = (
     # SBC-3 4.23: with the grouping function not supported GROUP NUMBER has no effect (six bits of it in SBC-4).
@@ -78,7 +80,8 @@ def bits(usage: bytes, *, used: bool) -> Iterator[tuple[int, int]]:
 
 def cdb_of(code: int, action: int | None, length: int, byte: int = 0, bit: int = -1) -> bytes:
     cdb = bytearray(length)
-    cdb[0], cdb[1] = code, action or 0
+    cdb[0] = code
+    cdb[1] = action or 0
     if bit >= 0:
         cdb[byte] |= 1 << bit
     return bytes(cdb)

@@ -7,7 +7,9 @@ import pytest
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
 
-OLD, NEW, OTHER = b"o" * 512, b"n" * 512, b"x" * 512
+OLD = b"o" * 512
+NEW = b"n" * 512
+OTHER = b"x" * 512
 READ = encode_block_cdb(OperationCode.READ_10, 4, 1)
 
 

@@ -91,7 +91,8 @@ async def test_an_ordered_copy_does_not_wait_for_itself():
 async def test_an_ordered_command_waits_for_the_copy(slow):
     bench, volume, _, running = slow
     ordered = bench.task(b"")
-    ordered.cdb, ordered.attribute = bytes(16), TaskAttribute.ORDERED
+    ordered.cdb = bytes(16)
+    ordered.attribute = TaskAttribute.ORDERED
     waiting = asyncio.create_task(bench.server.execute(ordered))
     await asyncio.sleep(0)
     assert not waiting.done()

@@ -9,12 +9,16 @@ from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, CopyBench, segment, segment_error
 from tests.support.fake_pair import FakePair
 
-WRITE_EXCLUSIVE, EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS = 1, 3, 5
-TO_1, FROM_1 = segment(0, 1, 8), segment(1, 0, 8)
+WRITE_EXCLUSIVE = 1
+EXCLUSIVE_ACCESS = 3
+WRITE_EXCLUSIVE_REGISTRANTS = 5
+TO_1 = segment(0, 1, 8)
+FROM_1 = segment(1, 0, 8)
 
 
 async def reserve_persistently(bench, lun, kind, nexus=NEXUS_B):
-    key, keys = bytes(7) + b"\x0b", bytes(8) + bytes(7) + b"\x0b" + bytes(8)
+    key = bytes(7) + b"\x0b"
+    keys = bytes(8) + bytes(7) + b"\x0b" + bytes(8)
     assert not (await bench.run("5f 00 00 0000 00000018", keys, nexus, lun)).status
     outcome = await bench.run(f"5f 01 {kind:02x} 0000 00000018", key + bytes(16), nexus, lun)
     assert not outcome.status

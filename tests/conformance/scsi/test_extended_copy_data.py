@@ -54,7 +54,8 @@ async def test_overlapping_copy_within_one_lu_copies_the_original_data(source_lb
     """This also holds if the ranges overlap by more than one chunk."""
     bench = await CopyBench().fill()
     await bench.units[0].volume.write(0, b"".join(bytes((lba % 251,)) * 512 for lba in range(SIZE // 512)))
-    before, blocks = await bench.content(0), 5000
+    before = await bench.content(0)
+    blocks = 5000
     await bench.good(segment(0, 0, blocks, source_lba, destination_lba))
     wanted = bytearray(before)
     wanted[destination_lba * 512 : (destination_lba + blocks) * 512] = before[

@@ -12,7 +12,9 @@ from storage_model.standards.scsi_copy import (
 )
 from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, sense
 
-CSCD, SEGMENT = 16, 16 + 3 * 32  # offsets of the first CSCD and segment descriptors
+# offsets of the first CSCD and segment descriptors
+CSCD = 16
+SEGMENT = 16 + 3 * 32
 
 
 @pytest.fixture
@@ -73,7 +75,8 @@ async def test_inline_data_is_rejected(bench):
 
 def lists(bench, cscds, segments):
     whole = bench.request(segment(0, 1, 1))
-    one_cscd, one_segment = whole[CSCD : CSCD + 32], whole[SEGMENT:]
+    one_cscd = whole[CSCD : CSCD + 32]
+    one_segment = whole[SEGMENT:]
     header = struct.pack(">BBH4xII", 1, 0, 32 * cscds, 28 * segments, 0)
     return header + one_cscd * cscds + one_segment * segments
 

@@ -8,8 +8,11 @@ from target.scsi.commands.table import COMMAND_ROWS
 from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, SIZE, STEPS, WRITE_ONE, SanitizeBench
 
-FMTDATA, LONGLIST = 0x10, 0x20
-IMMED, IP = 0x02, 0x88  # FOV with IP
+FMTDATA = 0x10
+LONGLIST = 0x20
+# FOV with IP
+IMMED = 0x02
+IP = 0x88
 
 
 def parameters(flags=0, pattern=None, *, long=False):

@@ -19,8 +19,11 @@ from tests.support.fake_disk import FakeDisk
 
 MASKED = ITNexus("iqn.2026-11.org.example:masked", b"\x80\0\0\0\0\x01")
 OTHER = ITNexus("iqn.2026-11.org.example:other", b"\x80\0\0\0\0\x02")
-TEST_UNIT_READY, READ, WRITE = "00", "28000000000000000100", "2a000000000000000100"
-HIDDEN, SEEN = 0, 1
+TEST_UNIT_READY = "00"
+READ = "28000000000000000100"
+WRITE = "2a000000000000000100"
+HIDDEN = 0
+SEEN = 1
 ONLY_SEEN = LunMask(frozenset({SEEN, 9}))  # LUN 9 does not exist and must not be reported
 
 

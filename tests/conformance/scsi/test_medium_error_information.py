@@ -12,7 +12,8 @@ from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.file_volume import FileVolume
 from tests.support.fake_disk import FakeDisk
 
-READ, WRITE = "28 00 00000010 00 0008", "2a 00 00000010 00 0008"
+READ = "28 00 00000010 00 0008"
+WRITE = "2a 00 00000010 00 0008"
 
 
 @pytest.mark.parametrize(("method", "cdb", "code"), [("read", READ, 0x1100), ("write", WRITE, 0x0C00)])

@@ -1,6 +1,9 @@
 """Loading a medium raises MEDIUM MAY HAVE CHANGED (28h/00h) for the other nexuses (SBC-3 4.4, SAM-5 5.14)."""
 
-EJECT, LOAD, START, STOP = "1b 00 00 00 02", "1b 00 00 00 03", "1b 00 00 00 01", "1b 00 00 00 00"
+EJECT = "1b 00 00 00 02"
+LOAD = "1b 00 00 00 03"
+START = "1b 00 00 00 01"
+STOP = "1b 00 00 00 00"
 
 
 async def test_load_raises_unit_attention_for_other_nexuses(removable_bench):

@@ -2,7 +2,9 @@
 
 import pytest
 
-EJECT, LOAD, START = "1b 00 00 00 02", "1b 00 00 00 03", "1b 00 00 00 01"
+EJECT = "1b 00 00 00 02"
+LOAD = "1b 00 00 00 03"
+START = "1b 00 00 00 01"
 
 NEED_THE_MEDIUM = {
     "TEST UNIT READY": "00",

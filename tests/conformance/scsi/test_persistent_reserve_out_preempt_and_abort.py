@@ -23,7 +23,8 @@ from tests.conformance.scsi.persistent_reserve import (
     Reservations,
 )
 
-WRITE, READ = "2a 00 00000000 00 0001", "28 00 00000000 00 0001"
+WRITE = "2a 00 00000000 00 0001"
+READ = "28 00 00000000 00 0001"
 
 
 class SlowStore:

@@ -8,7 +8,8 @@ from storage_model.standards.scsi_cdb import encode_block_cdb
 READS = [Code.READ_10, Code.READ_12, Code.READ_16]
 WRITES = [Code.WRITE_10, Code.WRITE_12, Code.WRITE_16]
 VERIFIES = [Code.WRITE_AND_VERIFY_10, Code.WRITE_AND_VERIFY_12, Code.WRITE_AND_VERIFY_16]
-DPO, FUA = 0x10, 0x08
+DPO = 0x10
+FUA = 0x08
 
 
 def operations(bench):

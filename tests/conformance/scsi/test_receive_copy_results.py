@@ -12,7 +12,10 @@ from target.scsi.unit.copy_operations import MAX_RETAINED_COPIES
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, stalled_disk
 from tests.conformance.scsi.copy_bench import SIZE, CopyBench, segment, segment_error, sense
 
-STATUS, DATA, PARAMETERS, FAILURE = 0x00, 0x01, 0x03, 0x04
+STATUS = 0x00
+DATA = 0x01
+PARAMETERS = 0x03
+FAILURE = 0x04
 
 
 def cdb(action, list_id=7, length=0xFFFF):

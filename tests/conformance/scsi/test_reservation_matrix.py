@@ -138,7 +138,8 @@ TYPES = {1: "WE", 3: "EA", 5: "WE-RO", 6: "EA-RO", 7: "WE-AR", 8: "EA-AR"}
 STATES: tuple[State, ...] = ("none", RESERVED_BY_RESERVE, *TYPES)
 ROLES = ("holder", "registrant", "registrant with the holder's key", "unregistered")
 
-HOLDER_KEY, OTHER_KEY = 0x1111, 0x2222
+HOLDER_KEY = 0x1111
+OTHER_KEY = 0x2222
 NEXUSES = {
     "holder": NEXUS_A,
     "registrant": NEXUS_B,
@@ -185,7 +186,8 @@ def read_table(text: str) -> list[Line]:
     return found
 
 
-LINES, RESERVING_LINES = read_table(TABLE), read_table(RESERVING)
+LINES = read_table(TABLE)
+RESERVING_LINES = read_table(RESERVING)
 KNOWN = {line.key for line in (*LINES, *RESERVING_LINES)}
 PRESENT = {(row.operation_code, row.service_action) for row in COMMAND_ROWS}
 

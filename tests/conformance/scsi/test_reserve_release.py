@@ -8,7 +8,8 @@ import pytest
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 
-RESERVE, RELEASE = ("16", "56"), ("17", "57")
+RESERVE = ("16", "56")
+RELEASE = ("17", "57")
 
 
 @pytest.mark.parametrize("reserve", RESERVE)

@@ -80,7 +80,8 @@ async def test_failure_mode_remains_if_metadata_cannot_be_written():
 async def test_exit_does_not_clear_a_concurrently_started_operation():
     """A new operation starts while the exit is being persisted. The LU must stay inaccessible throughout."""
     unit = await failed_unit(ause=True)
-    save, permits = unit.store.save, asyncio.Semaphore(0)
+    save = unit.store.save
+    permits = asyncio.Semaphore(0)
 
     async def slow(operation):
         await permits.acquire()

@@ -27,7 +27,8 @@ async def test_every_block_becomes_the_pattern(unit):
 @pytest.mark.parametrize(("passes", "invert", "wanted"), [(1, True, [0x0F]), (3, True, [0x0F, 0xF0, 0x0F])])
 async def test_invert_alternates_the_pattern_between_passes(unit, passes, invert, wanted):
     """The last pass writes the pattern uninverted."""
-    disk, written = unit.bench.volume, []
+    disk = unit.bench.volume
+    written = []
 
     def note_pass(call: Call) -> None:
         if call.operation == "flush":

@@ -16,12 +16,18 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, NEXUS_A, NEXUS_B, Bench
 
 LUN = 1
-TEST_UNIT_READY, REQUEST_SENSE, RESERVE = "00", "03 00 0000 ff", "16"
-WRITE, READ = "2a 00 00000000 00 0001 00", "28 00 00000000 00 0001 00"
-STANDARD_INQUIRY, SERIAL_NUMBER, IDENTIFICATION = "12 00 00 00ff", "12 01 80 00ff", "12 01 83 00ff"
+TEST_UNIT_READY = "00"
+REQUEST_SENSE = "03 00 0000 ff"
+RESERVE = "16"
+WRITE = "2a 00 00000000 00 0001 00"
+READ = "28 00 00000000 00 0001 00"
+STANDARD_INQUIRY = "12 00 00 00ff"
+SERIAL_NUMBER = "12 01 80 00ff"
+IDENTIFICATION = "12 01 83 00ff"
 NOT_SUPPORTED = "5 2500"
 PAIR_CONTROL = (0xC0, 0xC1)
-OLD, NEW = UnitIdentity("old"), UnitIdentity("new")
+OLD = UnitIdentity("old")
+NEW = UnitIdentity("new")
 
 
 def replace_lu(bench: Bench, identity: UnitIdentity | None) -> LogicalUnit | None:

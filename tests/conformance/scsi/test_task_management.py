@@ -65,7 +65,8 @@ async def test_ordered_task_waits_for_older_tasks_and_blocks_newer_ones(slow_ben
 
 
 async def test_abort_task_set_leaves_the_other_nexus_alone(slow_bench, slow_volume):
-    mine, theirs = slow_bench.task(WRITE, b"1" * 512), slow_bench.task(WRITE, b"2" * 512, slow_bench.nexus_b)
+    mine = slow_bench.task(WRITE, b"1" * 512)
+    theirs = slow_bench.task(WRITE, b"2" * 512, slow_bench.nexus_b)
     running = [start(slow_bench, mine), start(slow_bench, theirs)]
     await slow_volume.until_held("write")
     await asyncio.sleep(0)

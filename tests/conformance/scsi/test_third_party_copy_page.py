@@ -8,11 +8,13 @@ from storage_model.standards.scsi_task import ScsiStatus
 async def descriptors(bench):
     page = await bench.good("12 01 8f 04 00 00")
     assert page[1] == 0x8F and int.from_bytes(page[2:4], "big") == len(page) - 4
-    found, rest = {}, page[4:]
+    found = {}
+    rest = page[4:]
     while rest:
         kind, length = struct.unpack(">HH", rest[:4])
         assert length % 4 == 0
-        found[kind], rest = rest[4 : 4 + length], rest[4 + length :]
+        found[kind] = rest[4 : 4 + length]
+        rest = rest[4 + length :]
     assert list(found) == sorted(found)
     return found
 

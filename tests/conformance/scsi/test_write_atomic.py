@@ -85,8 +85,11 @@ class _OrdinaryVolume:
     """A volume without atomic writes, like the volume of a replica."""
 
     def __init__(self, inner):
-        self.size_bytes, self.block_length = inner.size_bytes, inner.block_length
-        self.read, self.write, self.flush = inner.read, inner.write, inner.flush
+        self.size_bytes = inner.size_bytes
+        self.block_length = inner.block_length
+        self.read = inner.read
+        self.write = inner.write
+        self.flush = inner.flush
 
 
 async def test_volume_without_atomic_writes_does_not_advertise_them(bench):

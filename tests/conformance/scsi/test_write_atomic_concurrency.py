@@ -11,7 +11,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK, BLOCKS, make_bench
 
 READ = encode_block_cdb(Code.READ_16, 0, 4)
-OLD, NEW = b"o" * 2048, b"n" * 2048
+OLD = b"o" * 2048
+NEW = b"n" * 2048
 WRITE_ATOMIC = bytes((0x9C, 0)) + bytes(8) + b"\0\0\0\x04\0\0"
 
 
@@ -141,9 +142,11 @@ async def test_atomic_write_aborted_while_waiting_writes_nothing(bench, volume):
 async def test_head_of_queue_atomic_write_does_not_wait_for_a_blocked_older_one(bench, volume):
     """SAM-5 8.7: HEAD OF QUEUE overtakes the tasks behind an ORDERED task, including another atomic write."""
     volume.read_turns = SLOW
-    before, ordered = bench.task(READ), bench.task(READ)
+    before = bench.task(READ)
+    ordered = bench.task(READ)
     ordered.attribute = TaskAttribute.ORDERED
-    older, younger = bench.task(WRITE_ATOMIC, OLD), bench.task(WRITE_ATOMIC, NEW)
+    older = bench.task(WRITE_ATOMIC, OLD)
+    younger = bench.task(WRITE_ATOMIC, NEW)
     younger.attribute = TaskAttribute.HEAD_OF_QUEUE
     async with asyncio.timeout(5):
         outcomes = await asyncio.gather(*(bench.server.execute(task) for task in (before, ordered, older, younger)))
@@ -154,8 +157,10 @@ async def test_head_of_queue_atomic_write_does_not_wait_for_a_blocked_older_one(
 async def test_head_of_queue_atomic_write_does_not_wait_for_a_blocked_ordered_task(bench, volume):
     """SAM-5 8.7: the ORDERED task waits for the older atomic write, which waits for the newer write's predecessors."""
     volume.read_turns = SLOW
-    first, older = bench.task(READ), bench.task(WRITE_ATOMIC, OLD)
-    ordered, younger = bench.task(READ), bench.task(WRITE_ATOMIC, NEW)
+    first = bench.task(READ)
+    older = bench.task(WRITE_ATOMIC, OLD)
+    ordered = bench.task(READ)
+    younger = bench.task(WRITE_ATOMIC, NEW)
     first.attribute = ordered.attribute = TaskAttribute.ORDERED
     younger.attribute = TaskAttribute.HEAD_OF_QUEUE
     async with asyncio.timeout(5):

@@ -50,7 +50,8 @@ async def test_other_buffers_are_refused(bench):
     assert (await bench.refused(read_buffer(2, 1, buffer_id=1))).field_pointer == 2
 
 
-READ_MODES, WRITE_MODES = {0x02, 0x03, 0x0A, 0x0B}, {0x02, 0x0A}
+READ_MODES = {0x02, 0x03, 0x0A, 0x0B}
+WRITE_MODES = {0x02, 0x0A}
 
 
 async def test_other_modes_are_refused(bench):

@@ -52,7 +52,8 @@ def test_new_pair_is_protected_and_serves_one_volume_on_both_paths(pair: ActiveA
     statuses = [(each.role, each.state, each.protection) for each in (pair.a.status(), pair.b.status())]
     assert statuses == [(role, PairState.PAIR, Protection.PROTECTED) for role in (PairRole.P_VOL, PairRole.S_VOL)]
     assert pair.urls == (pair.a.url, pair.b.url)
-    a, b = disk_at(pair.a), disk_at(pair.b)
+    a = disk_at(pair.a)
+    b = disk_at(pair.b)
     a.write10(0, 1, block(0))
     b.write10(1, 1, block(1))
     assert a.read10(0, 2).datain == b.read10(0, 2).datain == block(0) + block(1)
@@ -79,7 +80,9 @@ def test_start_waits_for_no_periodic_timer(tmp_path: Path, monkeypatch: pytest.M
 @at_each_site
 def test_kill_under_load_loses_no_acknowledged_write_and_restart_resyncs(pair: ActiveActivePair, name: str) -> None:
     victim, survivor = site_and_peer(pair, name)
-    disk, urls, acknowledged = disk_at(victim), pair.urls, list[bytes]()
+    disk = disk_at(victim)
+    urls = pair.urls
+    acknowledged: list[bytes] = []
 
     def write_until_killed() -> None:
         with suppress(SessionError):
@@ -95,7 +98,8 @@ def test_kill_under_load_loses_no_acknowledged_write_and_restart_resyncs(pair: A
             victim.kill()
         writing.result()
     assert pair.wait_for_failover() is survivor
-    disk, count = disk_at(survivor), len(acknowledged)
+    disk = disk_at(survivor)
+    count = len(acknowledged)
     assert disk.read10(1, count).datain == b"".join(acknowledged)
     disk.write10(0, 1, block(0))
 
@@ -185,7 +189,8 @@ def test_link_delay_adds_a_round_trip_to_a_write(pair: ActiveActivePair, name: s
 @at_each_site
 def test_faults_affect_only_the_hosts_of_their_site(pair: ActiveActivePair, name: str) -> None:
     site, peer = site_and_peer(pair, name)
-    here, there = disk_at(site), disk_at(peer)
+    here = disk_at(site)
+    there = disk_at(peer)
     for spec, message in (("fail,on=write", "WRITE ERROR"), ("full", "SPACE ALLOCATION FAILED")):
         fault = site.fault(spec)
         there.write10(0, 1, block(0))
@@ -204,7 +209,8 @@ def test_held_write_completes_when_it_is_released_late(
     """The hold outlasts the age limit of forwarded commands, which is shortened here."""
     monkeypatch.setattr("target.replication.link.heartbeat.MAX_FORWARD_AGE_SECONDS", 1.2)
     site, peer = site_and_peer(pair, name)
-    here, there = disk_at(site), disk_at(peer)
+    here = disk_at(site)
+    there = disk_at(peer)
     with ThreadPoolExecutor() as pool:
         with site.hold(on="write") as held:
             writing = pool.submit(here.write10, 0, 1, block(1))

@@ -65,7 +65,9 @@ async def is_failover_ready(arrays: PairOfArrays) -> bool:
 
 
 async def measure_shares(arrays: PairOfArrays, hosts: Hosts) -> dict[str, float]:
-    begun, dirty, written = time.monotonic(), (await arrays.a.status(0)).differing_bytes, hosts.written.copy()
+    begun = time.monotonic()
+    dirty = (await arrays.a.status(0)).differing_bytes
+    written = hosts.written.copy()
     await asyncio.sleep(MEASURED_SECONDS)
     carried = {name: count - written[name] for name, count in hosts.written.items()}
     carried["resync"] = dirty - (await arrays.a.status(0)).differing_bytes

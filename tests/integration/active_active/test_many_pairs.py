@@ -31,7 +31,8 @@ DEADLINE_SECONDS = 15.0
 @pytest.fixture
 async def arrays(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIterator[PairOfArrays]:
     require_tool("etcd")
-    files, password_file = Authority(tmp_path).issue("etcd", IPv4Address("127.0.0.1")), tmp_path / "password"
+    files = Authority(tmp_path).issue("etcd", IPv4Address("127.0.0.1"))
+    password_file = tmp_path / "password"
     password_file.touch(0o600)
     password_file.write_text(PASSWORD)
     options = f"--cert-file={files.certificate}", f"--key-file={files.private_key}"

@@ -27,10 +27,14 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, se
 
 LIMIT_SECONDS = {"full": 5.0, "failing": 5.0, "frozen": 15.0}
 _REGION_BLOCKS = 128
-_EXT4_IOC_SHUTDOWN, _WITHOUT_FLUSH = 0x8004587D, 2
-_REGISTER, _RESERVE, _PREEMPT_AND_ABORT = 6, 1, 5
+_EXT4_IOC_SHUTDOWN = 0x8004587D
+_WITHOUT_FLUSH = 2
+_REGISTER = 6
+_RESERVE = 1
+_PREEMPT_AND_ABORT = 5
 _WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 5
-_OWN_KEY, _VICTIM_KEY = 1, 2
+_OWN_KEY = 1
+_VICTIM_KEY = 2
 
 
 @contextmanager

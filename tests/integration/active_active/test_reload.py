@@ -65,7 +65,8 @@ async def hosts_write(*arrays: ArrayUnderTest) -> AsyncIterator[None]:
 
 
 async def test_reload_adds_and_removes_a_active_active_pair(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     await reload_both(arrays, VOLUME.format(2))
     async with hosts_write(a):
         await reload_both(arrays, VOLUME.format(2), PAIR, ACTIVE_ACTIVE)
@@ -85,7 +86,8 @@ async def test_reload_adds_and_removes_a_active_active_pair(arrays: PairOfArrays
 @pytest.mark.slow
 async def test_active_active_setting_changes_only_while_the_pair_is_deleted(arrays: PairOfArrays) -> None:
     """The arrays reload one after the other, so the replicas of an existing pair would disagree in between."""
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     await reload_both(arrays, VOLUME.format(2), PAIR)
     await both_linked(arrays)
     async with hosts_write(a):

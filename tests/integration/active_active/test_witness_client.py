@@ -87,7 +87,10 @@ async def test_many_callers_share_one_request_and_one_connection(
 async def test_reconnection_does_not_need_the_name_server(
     fault: str, stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    witness, real, lookups, test_ended = await start_witness(stack, tmp_path), socket.getaddrinfo, [], threading.Event()
+    witness = await start_witness(stack, tmp_path)
+    real = socket.getaddrinfo
+    lookups = []
+    test_ended = threading.Event()
     stack.callback(test_ended.set)
 
     def look_up(host: str, *more: Any, **options: Any) -> Any:
@@ -193,10 +196,8 @@ async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_inva
     files = Authority(tmp_path).issue("etcd", IPv4Address("127.0.0.1"))
     options = f"--cert-file={files.certificate}", f"--key-file={files.private_key}", "--auth-token-ttl=3"
     process = await stack.enter_async_context(EtcdProcess(tmp_path, *options, tls=True))
-    context, endpoint = (
-        ssl.create_default_context(cafile=files.ca),
-        WitnessEndpoint("127.0.0.1", process.port, tls=True),
-    )
+    context = ssl.create_default_context(cafile=files.ca)
+    endpoint = WitnessEndpoint("127.0.0.1", process.port, tls=True)
     await enable_authentication(endpoint, context, "secret")
     for credentials, message in (
         (Credentials(context), "user name is empty"),
@@ -206,7 +207,8 @@ async def test_distant_etcd_with_tls_needs_a_new_login_only_if_the_token_is_inva
         async with Etcd([endpoint], credentials) as refused:
             assert message in await error_of(refused)
 
-    path, credentials = process.paths[0], Credentials(context, "pairvol", Secret(b"secret"))
+    path = process.paths[0]
+    credentials = Credentials(context, "pairvol", Secret(b"secret"))
     path.delay = 0.3  # in each direction
     store = await stack.enter_async_context(Etcd([WitnessEndpoint(*path.address, tls=True)], credentials))
     sent.clear()

@@ -92,9 +92,11 @@ def without_revisions(document: Any) -> Any:
 
 
 async def post(witness: Witness, path: str, body: str | Document) -> tuple[int, str]:
-    tls, password = witness.credentials.tls, witness.credentials.password
+    tls = witness.credentials.tls
+    password = witness.credentials.password
     assert tls and password
-    url, text = f"{witness.endpoint.url}/v3/", body if isinstance(body, str) else json.dumps(body)
+    url = f"{witness.endpoint.url}/v3/"
+    text = body if isinstance(body, str) else json.dumps(body)
     async with aiohttp.ClientSession(url, connector=aiohttp.TCPConnector(ssl=tls, force_close=True)) as client:
         account = {"name": witness.credentials.user, "password": password.value.decode()}
         login = await (await client.post("auth/authenticate", json=account)).json()

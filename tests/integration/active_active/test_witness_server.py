@@ -167,7 +167,8 @@ async def test_restored_witness_does_not_let_the_loser_win_too(
     copy: Callable[[Path, Path], object], is_in_place: bool, witness: WitnessServer, store: Etcd, tmp_path: Path
 ) -> None:
     """The backup has the loser's latest generation, so that array cannot detect the restore."""
-    file, backup = tmp_path / "witness" / key_file.FILE_NAME, tmp_path / "backup"
+    file = tmp_path / "witness" / key_file.FILE_NAME
+    backup = tmp_path / "backup"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(key_file, "time", SimpleNamespace(time=lambda: time.time() - 60))
         for array in "ab":
@@ -186,7 +187,8 @@ async def test_restore_over_a_running_witness_is_not_trusted_at_the_next_start(
 ) -> None:
     file = tmp_path / "witness" / key_file.FILE_NAME
     await store.compare_and_swap("mark", None, "1")
-    before, backup = file.stat().st_ctime_ns, file.read_bytes()
+    before = file.stat().st_ctime_ns
+    backup = file.read_bytes()
     await wait_until(lambda: file.write_bytes(backup) and file.stat().st_ctime_ns != before, what="a new ctime")
     assert await store.compare_and_swap("mark", "1", "2") == "2"
     await witness.stop()
@@ -266,7 +268,8 @@ async def test_other_etcd_features_are_rejected_not_ignored(store: Etcd, transac
 
 def test_copy_that_is_moved_into_place_is_not_trusted(tmp_path: Path) -> None:
     """The rename of a directory leaves the ctime of its files as it was at the time of the backup."""
-    live, backup = tmp_path / "live", tmp_path / "backup"
+    live = tmp_path / "live"
+    backup = tmp_path / "backup"
     with closing(KeyDatabase(live)) as file:
         file.save({b"generation": b"1"})
     shutil.copytree(live, backup)

@@ -48,10 +48,14 @@ async def wait_for_copies(site: ManagedSite, *marks: str) -> None:
 
 
 async def test_interrupted_restore_leaves_all_volumes_or_none(installation: Installation) -> None:
-    berlin, token = installation.sites.berlin, VaultToken.decode(installation.token)
+    berlin = installation.sites.berlin
+    token = VaultToken.decode(installation.token)
     await scribble(berlin, "log", 0, SIZE_BYTES)
-    data, _, link = await read_all(berlin, "db", "log"), await installation.add_backup(), LinkProxy(token.address)
-    link.bytes_per_second, slow = 32 << 10, replace(token, address=Address(*await link.listen())).encode()
+    data = await read_all(berlin, "db", "log")
+    _ = await installation.add_backup()
+    link = LinkProxy(token.address)
+    slow = replace(token, address=Address(*await link.listen())).encode()
+    link.bytes_per_second = 32 << 10
     for is_killed in (False, True):
         restore = asyncio.create_task(berlin.manage("backup restore", name="shop", new_name="copy", token=slow))
         await wait_for_copies(berlin, "restore", "restore")
@@ -77,7 +81,9 @@ async def test_interrupted_restore_leaves_all_volumes_or_none(installation: Inst
 
 
 async def test_volume_that_leaves_its_group_is_announced_and_not_restored(installation: Installation) -> None:
-    berlin, paris, _ = installation.sites.berlin, installation.sites.paris, await installation.add_backup()
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
+    _ = await installation.add_backup()
     for change in ({"mode": "local"}, {"group": "other"}):
         with pytest.raises(UserError, match="the backups of shop no longer include volume log"):
             await berlin.manage("volume set", name="log", **change)
@@ -94,7 +100,8 @@ async def test_volume_that_leaves_its_group_is_announced_and_not_restored(instal
 
 
 async def test_schedule_stays_with_the_data_and_ends_with_a_removed_site(installation: Installation) -> None:
-    berlin, paris = installation.sites.berlin, installation.sites.paris
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
     await paris.manage("volume add", name="own", size="1M")
     for name in ("db", "log", "own"):
         await paris.manage("backup add", name=name, token=installation.token, every=RARELY)
@@ -113,7 +120,8 @@ async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: 
     berlin = installation.sites.berlin
     await berlin.manage("volume add", name="own", size=str(SIZE_BYTES))
     await scribble(berlin, "own", 0, SIZE_BYTES)
-    data, first = await read_all(berlin, "own"), await installation.add_backup("own")
+    data = await read_all(berlin, "own")
+    first = await installation.add_backup("own")
     async with using(berlin, "own") as execute:
         await execute(bytes.fromhex("48 02 0000000000 0000 00"), b"", 0)
     await berlin.manage("backup run", name="own")
@@ -123,7 +131,8 @@ async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: 
 
 
 async def test_command_for_a_member_names_the_backup_of_its_group(installation: Installation) -> None:
-    berlin, oslo = installation.sites.berlin, installation.oslo
+    berlin = installation.sites.berlin
+    oslo = installation.oslo
     await installation.add_backup()
     for site, verb in ((berlin, "run"), (berlin, "list"), (berlin, "restore"), (berlin, "remove"), (oslo, "promote")):
         with pytest.raises(UserError, match="volume db is backed up with its group shop"):
@@ -167,7 +176,9 @@ async def small_vault(tmp_path: Path, require_root: None) -> AsyncIterator[None]
 
 @pytest.mark.usefixtures("require_root")
 async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: Installation, tmp_path: Path) -> None:
-    berlin, size_bytes = installation.sites.berlin, 12 << 20  # so two copies fit, and three do not
+    # so two copies fit, and three do not
+    berlin = installation.sites.berlin
+    size_bytes = 12 << 20
 
     async def is_sending() -> bool:
         return bool((await berlin.manage("backup list"))["schedules"][0]["total_bytes"])
@@ -175,7 +186,8 @@ async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: I
     async with small_file_system(tmp_path / "small"):
         await berlin.manage("volume add", name="big", size=str(size_bytes), file=str(tmp_path / "small/big.img"))
         await scribble(berlin, "big", 0, size_bytes)
-        data, _ = await read_all(berlin, "big"), await berlin.manage("snapshot create", name="big", snapshot="kept")
+        data = await read_all(berlin, "big")
+        _ = await berlin.manage("snapshot create", name="big", snapshot="kept")
         await scribble(berlin, "big", 0, size_bytes)
         await berlin.manage("backup add", name="big", token=installation.token, every=RARELY, rate="64K")
         await wait_until(is_sending, within=SECONDS, what="the transfer")
@@ -190,7 +202,8 @@ async def test_transfer_that_does_not_fit_returns_its_space(small_vault: None, i
     berlin = installation.sites.berlin
     await berlin.manage("volume add", name="big", size="32M")
     await scribble(berlin, "big", 0, SIZE_BYTES)
-    data, first = await read_all(berlin, "big"), await installation.add_backup("big")
+    data = await read_all(berlin, "big")
+    first = await installation.add_backup("big")
     await scribble(berlin, "big", 0, 32 << 20)
     for _ in range(2):
         with pytest.raises(UserError, match="space"):
@@ -206,7 +219,8 @@ async def test_transfer_that_does_not_fit_returns_its_space(small_vault: None, i
 
 
 async def test_run_at_the_secondary_waits_for_a_long_transfer_without_a_lock(installation: Installation) -> None:
-    berlin, paris = installation.sites.berlin, installation.sites.paris
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
     await installation.add_backup(rate="768K")  # the transfer outlasts the timeout of a query
     await scribble(paris, "db", 0, SIZE_BYTES)
     run = asyncio.create_task(paris.manage("backup run", name="shop"))
@@ -218,7 +232,8 @@ async def test_run_at_the_secondary_waits_for_a_long_transfer_without_a_lock(ins
 
 
 async def test_schedules_end_with_the_removal_of_their_last_volume(installation: Installation) -> None:
-    berlin, paris = installation.sites.berlin, installation.sites.paris
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
     for site in (berlin, paris):
         await site.manage("volume add", name="own", size="1M")
     for name in ("shop", "own"):
@@ -238,7 +253,8 @@ async def test_schedules_end_with_the_removal_of_their_last_volume(installation:
 
 
 async def test_latest_point_is_exported_under_the_names_of_the_source(installation: Installation) -> None:
-    berlin, oslo = installation.sites.berlin, installation.oslo
+    berlin = installation.sites.berlin
+    oslo = installation.oslo
     await installation.add_backup()
     point = (await berlin.manage("backup run", name="shop"))["point"]
     await oslo.manage("host add", name="iqn.2026-11.org.example:drill")
@@ -251,7 +267,8 @@ async def test_latest_point_is_exported_under_the_names_of_the_source(installati
 
 
 async def test_backup_outlasts_a_removal_that_the_serving_site_has_not_confirmed(installation: Installation) -> None:
-    berlin, paris = installation.sites.berlin, installation.sites.paris
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
     await berlin.manage("volume add", name="ap", size="1M", mode="active/passive")
     await installation.add_backup("ap")
     await paris.kill()

@@ -52,7 +52,9 @@ async def follow_advice(health: Health, site: ManagedSite) -> None:
 
 
 async def test_all_sites_show_progress_and_age_and_failures_clear(installation: Installation) -> None:
-    berlin, paris, oslo = installation.sites.berlin, installation.sites.paris, installation.oslo
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
+    oslo = installation.oslo
     await wait_for_findings(oslo)
     await scribble(berlin, "db", 0, SIZE_BYTES)
     await berlin.manage("backup add", name="shop", token=installation.token, every="300d", rate="64K")
@@ -84,7 +86,8 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
 
 
 async def test_damaged_point_is_reported_until_it_is_deleted(installation: Installation) -> None:
-    berlin, oslo = installation.sites.berlin, installation.oslo
+    berlin = installation.sites.berlin
+    oslo = installation.oslo
     await installation.add_backup()
     with next(oslo.state.glob("vault.db.*.img")).open("r+b") as file:
         file.write(b"damage")
@@ -101,7 +104,8 @@ async def test_damaged_point_is_reported_until_it_is_deleted(installation: Insta
 
 
 async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup(installation: Installation) -> None:
-    oslo, _ = installation.oslo, await installation.add_backup()
+    oslo = installation.oslo
+    _ = await installation.add_backup()
     await oslo.manage("backup promote", name="shop", new_name="drill")
     output = (await oslo.cli("backup", "promote", "shop")).output
     assert "pairvol site token" in output and "pairvol backup add" in output
@@ -116,8 +120,10 @@ async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup
 
 async def test_promoted_vault_returns_to_two_protected_sites(installation: Installation, tmp_path: Path) -> None:
     """The five steps of "Recover from the loss of both sites" in backup.md."""
-    sites, oslo = installation.sites, installation.oslo
-    bergen, rome = ManagedSite(tmp_path, "bergen"), ManagedSite(tmp_path, "rome")
+    sites = installation.sites
+    oslo = installation.oslo
+    bergen = ManagedSite(tmp_path, "bergen")
+    rome = ManagedSite(tmp_path, "rome")
     host_add = "host add iqn.1993-08.org.debian:node1 --volume db"
 
     async def run(line: str) -> str:
@@ -131,7 +137,8 @@ async def test_promoted_vault_returns_to_two_protected_sites(installation: Insta
     await run("backup promote shop")
     await run(host_add)
     await scribble(oslo, "log")
-    data, wwid = await read_all(oslo, "db", "log"), (await find_volume(oslo, "db"))["wwid"]
+    data = await read_all(oslo, "db", "log")
+    wwid = (await find_volume(oslo, "db"))["wwid"]
 
     await bergen.join(json.loads(await run("site token --json"))["token"])
     token = rome.init_vault("400s")

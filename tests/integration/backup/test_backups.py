@@ -40,9 +40,11 @@ async def wait_for_snapshots(site: ManagedSite, *names: str) -> None:
 
 
 async def test_only_changes_are_sent_and_each_point_is_restored_as_new_volumes(installation: Installation) -> None:
-    berlin, paris = installation.sites.berlin, installation.sites.paris
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
     await scribble(berlin, "db", 0, 20 * REGION_BYTES)
-    before, first = await read_all(berlin, "db", "log"), await installation.add_backup()
+    before = await read_all(berlin, "db", "log")
+    first = await installation.add_backup()
     await scribble(paris, "log", REGION_BYTES - 512, 1024)
     async with using(berlin, "db") as execute:
         await execute(struct.pack(">B6xHx", 0x42, 24), struct.pack(">HH4xQI4x", 22, 16, 128, 512), 0)
@@ -65,10 +67,12 @@ async def test_only_changes_are_sent_and_each_point_is_restored_as_new_volumes(i
 async def test_restore_in_place_changes_both_sites_and_keeps_snapshots(installation: Installation, site: str) -> None:
     sites = installation.sites
     await scribble(sites.berlin, "db", 0, 3 * REGION_BYTES)
-    backed_up, point = await read_all(sites.berlin, "db", "log"), await installation.add_backup()
+    backed_up = await read_all(sites.berlin, "db", "log")
+    point = await installation.add_backup()
     await scribble(sites.berlin, "db", REGION_BYTES, 4 * REGION_BYTES)
     await sites[site].manage("snapshot create", name="shop", snapshot="later")
-    later, wwid = await read_all(sites.berlin, "db", "log"), (await find_volume(sites.berlin, "db"))["wwid"]
+    later = await read_all(sites.berlin, "db", "log")
+    wwid = (await find_volume(sites.berlin, "db"))["wwid"]
     with pytest.raises(UserError, match=r"all writes to db, log since recovery point .* --force"):
         await sites[site].manage("backup restore", name="shop")
 
@@ -89,9 +93,12 @@ async def test_restore_in_place_changes_both_sites_and_keeps_snapshots(installat
 async def test_vault_and_new_installation_serve_the_data_of_lost_sites(
     installation: Installation, tmp_path: Path
 ) -> None:
-    sites, oslo, rome = installation.sites, installation.oslo, ManagedSite(tmp_path, "rome")
+    sites = installation.sites
+    oslo = installation.oslo
+    rome = ManagedSite(tmp_path, "rome")
     await scribble(sites.berlin, "log", 0, SIZE_BYTES)
-    data, point = await read_all(sites.berlin, "db", "log"), await installation.add_backup()
+    data = await read_all(sites.berlin, "db", "log")
+    point = await installation.add_backup()
     for each in (sites.berlin, sites.paris, oslo):
         await each.kill()
     await oslo.start()
@@ -111,7 +118,8 @@ async def test_vault_and_new_installation_serve_the_data_of_lost_sites(
 
 @pytest.mark.slow
 async def test_failover_during_a_transfer_continues_it_from_the_other_site(installation: Installation) -> None:
-    berlin, paris = installation.sites.berlin, installation.sites.paris
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
     for name in ("db", "log"):
         await scribble(berlin, name, 0, SIZE_BYTES)
     data = await read_all(berlin, "db", "log")
@@ -134,7 +142,8 @@ async def test_failover_during_a_transfer_continues_it_from_the_other_site(insta
 async def test_backups_follow_growth_departure_and_replacement_of_volumes(installation: Installation) -> None:
     berlin = installation.sites.berlin
     await scribble(berlin, "log", 0, SIZE_BYTES)
-    before, first = await read_all(berlin, "db", "log"), await installation.add_backup()
+    before = await read_all(berlin, "db", "log")
+    first = await installation.add_backup()
     await berlin.manage("volume grow", name="db", size=str(2 * SIZE_BYTES + 512))
     await scribble(berlin, "db", 2 * SIZE_BYTES, 512)
     await berlin.manage("volume set", name="log", mode="local", force=True)
@@ -154,9 +163,11 @@ async def test_backups_follow_growth_departure_and_replacement_of_volumes(instal
 
 @pytest.mark.slow
 async def test_damaged_point_is_reported_and_not_restored_and_the_next_is_intact(installation: Installation) -> None:
-    berlin, oslo = installation.sites.berlin, installation.oslo
+    berlin = installation.sites.berlin
+    oslo = installation.oslo
     await scribble(berlin, "db", 0, SIZE_BYTES)
-    data, _ = await read_all(berlin, "db", "log"), await installation.add_backup()
+    data = await read_all(berlin, "db", "log")
+    _ = await installation.add_backup()
     with next(oslo.state.glob("vault.db.*.img")).open("r+b") as file:
         file.write(bytes([data[0][0] ^ 1]))
 
@@ -174,8 +185,11 @@ async def test_damaged_point_is_reported_and_not_restored_and_the_next_is_intact
 
 
 async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installation: Installation) -> None:
-    berlin, oslo, token = installation.sites.berlin, installation.oslo, installation.token
-    point, foreign = await installation.add_backup(), replace(VaultToken.decode(token), fingerprint=bytes(16)).encode()
+    berlin = installation.sites.berlin
+    oslo = installation.oslo
+    token = installation.token
+    point = await installation.add_backup()
+    foreign = replace(VaultToken.decode(token), fingerprint=bytes(16)).encode()
     for site, command, arguments, message in [
         (berlin, "backup add", {"token": token[:-1]}, "mistyped or incomplete; run pairvol backup vault"),
         (berlin, "backup add", {"token": foreign}, "has not issued this token"),
@@ -203,7 +217,9 @@ async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installat
 
 @pytest.mark.slow
 async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(installation: Installation) -> None:
-    berlin, paris, seen = installation.sites.berlin, installation.sites.paris, set[tuple[str, str]]()
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
+    seen: set[tuple[str, str]] = set()
 
     async def has_rotated(site: str) -> bool:
         listed = [each for each in (await paris.manage("snapshot list"))["snapshots"] if each["kind"] == "scheduled"]
@@ -228,7 +244,8 @@ async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(in
 
 
 async def test_volumes_of_a_vault_are_labelled_and_refused_by_other_commands(installation: Installation) -> None:
-    oslo, _ = installation.oslo, await installation.add_backup()
+    oslo = installation.oslo
+    _ = await installation.add_backup()
     name = (await oslo.manage("volume list"))["volumes"][0]["name"]
     for words in (["status"], ["volume", "list"]):
         assert "vault shop - stores recovery points" in " ".join((await oslo.cli(*words)).output.split())

@@ -24,9 +24,11 @@ async def flood(vault: VaultClient) -> None:
 @pytest.mark.slow
 async def test_point_is_promoted_after_absurd_volumes_and_a_flood_of_backups(tmp_path: Path) -> None:
     async with running_installation(tmp_path) as installation:
-        berlin, oslo = installation.sites.berlin, installation.oslo
+        berlin = installation.sites.berlin
+        oslo = installation.oslo
         await scribble(berlin, "db")
-        data, _ = await read_all(berlin, "db", "log"), await installation.add_backup()
+        data = await read_all(berlin, "db", "log")
+        _ = await installation.add_backup()
         resource.prlimit(oslo.process.pid, resource.RLIMIT_NOFILE, (_DESCRIPTORS, _DESCRIPTORS))
         with VaultClient(VaultToken.decode(installation.token)) as vault:
             for size_bytes, block in [(SIZE_BYTES + 1, 512), (1, 512), (512, 0), (512, -1), (MAX_VOLUME_BYTES, 512)]:

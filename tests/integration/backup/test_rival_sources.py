@@ -32,7 +32,8 @@ async def wait_for_status(site: ManagedSite, field: str) -> None:
 
 
 async def test_name_of_another_installations_backup_needs_force(installation: Installation, tmp_path: Path) -> None:
-    berlin, rome = installation.sites.berlin, ManagedSite(tmp_path, "rome")
+    berlin = installation.sites.berlin
+    rome = ManagedSite(tmp_path, "rome")
     await scribble(berlin, "db", 0, SIZE_BYTES)
     rome.init()
     async with running(rome):
@@ -45,7 +46,8 @@ async def test_name_of_another_installations_backup_needs_force(installation: In
 
 
 async def test_new_volume_inherits_the_backup_of_an_emptied_group_only_with_force(installation: Installation) -> None:
-    berlin, _ = installation.sites.berlin, await installation.add_backup()
+    berlin = installation.sites.berlin
+    _ = await installation.add_backup()
     await berlin.manage("volume add", name="own", size="1M")
     await installation.add_backup("own")
     await berlin.manage("volume set", name="own", mode="active/active")
@@ -72,7 +74,8 @@ async def active_passive(installation: Installation) -> ManagedSites:
 
 
 async def test_superseded_primary_sends_a_point_only_with_force(active_passive: ManagedSites) -> None:
-    berlin, paris = active_passive.berlin, active_passive.paris
+    berlin = active_passive.berlin
+    paris = active_passive.paris
     berlin.process.send_signal(signal.SIGSTOP)
     await wait_until(lambda: "is down" in paris.log, within=SECONDS, what="the link loss")
     await paris.cli("pair", "takeover", "ap", "--force")
@@ -94,7 +97,8 @@ async def test_superseded_primary_sends_a_point_only_with_force(active_passive: 
 
 
 async def test_primary_continues_alone_after_a_swap(active_passive: ManagedSites) -> None:
-    berlin, paris = active_passive.berlin, active_passive.paris
+    berlin = active_passive.berlin
+    paris = active_passive.paris
     assert (await paris.cli("pair", "swap", "ap")).status == 0
     await wait_until(lambda: "continuing after berlin" in paris.log, within=SECONDS, what="the handover of the backup")
     await berlin.kill()
@@ -102,7 +106,8 @@ async def test_primary_continues_alone_after_a_swap(active_passive: ManagedSites
 
 
 async def test_backups_continue_after_the_primary_has_shut_down(installation: Installation) -> None:
-    berlin, paris = installation.sites.berlin, installation.sites.paris
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
     await installation.add_backup("shop")
     await berlin.stop()
     await wait_for_status(paris, "is_active")

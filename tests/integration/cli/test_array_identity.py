@@ -80,7 +80,8 @@ async def test_volume_file_keeps_its_wwid(tmp_path: Path) -> None:
 
 
 async def test_copied_volume_file_gets_a_new_wwid(tmp_path: Path) -> None:
-    file, copy = tmp_path / "disk.img", tmp_path / "copy.img"
+    file = tmp_path / "disk.img"
+    copy = tmp_path / "copy.img"
     (original,) = await identities(tmp_path, "--volume", f"1MiB,file={file}")
     shutil.copyfile(file, copy)
     found = await identities(tmp_path, "--volume", f"file={copy}", "--volume", f"file={file}", luns=2)

@@ -141,7 +141,8 @@ async def test_replica_is_busy_until_the_first_flush_after_a_crash_completes(
 ) -> None:
     """A failing disk can take long to flush, and must not delay the start of the array."""
     array = await after_a_crash_in_pair(tmp_path, monkeypatch)
-    release_flush, flush_file = threading.Event(), os.fdatasync
+    release_flush = threading.Event()
+    flush_file = os.fdatasync
 
     def flush(descriptor: int) -> None:
         if os.readlink(f"/proc/self/fd/{descriptor}").endswith("v0.img"):

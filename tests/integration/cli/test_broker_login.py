@@ -21,7 +21,8 @@ from tests.support.link_certificates import Authority
 from tests.support.shims import plain_array, shim
 
 SECRET = "correct horse battery"
-ARRAY, SHIM = "pairvol/30095/presence", "pairvol/shim/node/presence"
+ARRAY = "pairvol/30095/presence"
+SHIM = "pairvol/shim/node/presence"
 
 
 @dataclass

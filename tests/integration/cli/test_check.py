@@ -26,10 +26,12 @@ async def test_check_refuses_what_a_start_refuses(tmp_path: Path, capsys: pytest
 
     async with pair_of_arrays(tmp_path, PairSpec("data0", "2MiB")) as arrays:
         await arrays.create()
-        good, state = arrays.b.config.read_text(), arrays.b.state
+        good = arrays.b.config.read_text()
+        state = arrays.b.state
         assert await check(good) == "", "the running array's own ports and files are not in the way"
         assert "has no data0" in await check(good[: good.index("[[pairs]]")])
-    before, new_volume = snapshot(state), '[[volumes]]\nname = "x"\nlun = 9\nldev = 9\n'
+    before = snapshot(state)
+    new_volume = '[[volumes]]\nname = "x"\nlun = 9\nldev = 9\n'
     assert await check(good + new_volume + 'size = "1MiB"\n') == ""
     assert "was created with 2097152" in await check(good.replace("2MiB", "1MiB"))
     assert "belongs to array 30096" in await check(good.replace('"30096"', '"30097"'))

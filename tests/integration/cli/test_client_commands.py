@@ -47,7 +47,8 @@ async def watching(port: int, *arguments: str) -> AsyncIterator[AsyncIterator[st
 
 async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
-        a, b = arrays.a.port, arrays.b.port
+        a = arrays.a.port
+        b = arrays.b.port
         assert (await changed(a, "cci", "paircreate", "data0", "--wait")).startswith("data0: P-VOL\n")
         assert await cli(b, "pair", "wait", "data0") == (0, "data0: in sync; the primary site is array 30095\n", "")
         status, output, _ = await cli(a, "cci", "pairdisplay", "--peer", f"iscsi://127.0.0.1:{b}")
@@ -78,7 +79,8 @@ async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
 async def test_cci_command_names_options_and_exit_statuses(tmp_path: Path) -> None:
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
-        a, b = arrays.a.port, arrays.b.port
+        a = arrays.a.port
+        b = arrays.b.port
         assert (await cli(a, "cci", "pairvolchk", "-g", "g", "-ss"))[0] == 11
         assert await changed(a, "cci", "paircreate", "-g", "g", "-vl", "-f", "never") == "data0: P-VOL\ndata1: P-VOL\n"
         assert await cli(a, "cci", "pairevtwait", "-g", "g", "-s", "PAIR", "-t", "20") == (0, "", "")
@@ -126,7 +128,8 @@ async def test_cci_command_names_options_and_exit_statuses(tmp_path: Path) -> No
 @pytest.mark.slow
 async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0", group="g"), PairSpec("data1", group="g")) as arrays:
-        a, b = arrays.a.port, arrays.b.port
+        a = arrays.a.port
+        b = arrays.b.port
         await arrays.create(0)
         status, _, error = await cli(a, "volume", "verify", "g")
         assert status == 2 and error.startswith(
@@ -157,7 +160,8 @@ async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> 
 async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path) -> None:
     slow = PairSpec("data0", size="16MiB", copy_rate="64KiB")
     async with pair_of_arrays(tmp_path, slow) as arrays:
-        a, b = arrays.a.port, arrays.b.port
+        a = arrays.a.port
+        b = arrays.b.port
         for lba in range(0, 32768, 128):
             await arrays.a.write(0, lba, b"data" * 128)
         await arrays.a.control(0, PairOut.CREATE)
@@ -191,7 +195,8 @@ async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path
 @pytest.mark.slow
 async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
-        a, b = arrays.a.port, arrays.b.port
+        a = arrays.a.port
+        b = arrays.b.port
         await arrays.create()
         assert (await cli(a, "cci", "horctakeover", "data0"))[0] == 0
         assert (await cli(b, "cci", "horctakeover", "data0"))[0] == 1
@@ -233,7 +238,8 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
 async def test_group_is_changed_and_taken_over_atomically(tmp_path: Path) -> None:
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
-        a, b = arrays.a.port, arrays.b.port
+        a = arrays.a.port
+        b = arrays.b.port
         assert (await cli(a, "cci", "paircreate", "-g", "g"))[0] == 0
         for lun in (0, 1):
             await arrays.b.until(lun, PairState.PAIR)
@@ -353,7 +359,8 @@ async def test_denied_login_reports_the_initiator_name_that_needs_a_rule(tmp_pat
 @pytest.mark.slow
 async def test_losses_of_resync_and_delete_are_planned_and_need_force(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data0")) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await arrays.create()
         await a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
         host = await b.connect("iqn.2026-11.org.example:backup")

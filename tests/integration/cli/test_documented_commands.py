@@ -168,7 +168,8 @@ class Reader:
         lines = text.replace("\\\n", " ").splitlines()
         if any(_SERVER.match(line) and line not in self.stopped for line in lines):
             await self.end_servers()
-        script, output = list[str](), ""
+        script: list[str] = []
+        output = ""
         for line in lines:
             if _SERVER.match(line):
                 output += await self.shell("\n".join(script)) + await self.serve(line)

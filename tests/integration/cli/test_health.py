@@ -41,7 +41,8 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
     async with WitnessProcess(tmp_path) as witness:
         arrays = PairOfArrays(tmp_path, [PairSpec("db", active_active=True, group="shop")], witnesses=witness.urls)
         arrays.name_sites()
-        berlin, paris = arrays.a, arrays.b
+        berlin = arrays.a
+        paris = arrays.b
         async with arrays:
             await arrays.create()
             await until_health(paris.port, 0, "^HEALTHY")
@@ -82,7 +83,8 @@ async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_li
 
 
 async def test_either_site_reports_an_offline_volume_and_an_expiring_certificate(tmp_path: Path) -> None:
-    arrays, authority = PairOfArrays(tmp_path, [PairSpec("db")]), Authority(tmp_path)
+    arrays = PairOfArrays(tmp_path, [PairSpec("db")])
+    authority = Authority(tmp_path)
     arrays.name_sites()
     for array, serial, days in ((arrays.a, "30095", 365), (arrays.b, "30096", 10)):
         files = authority.issue(array.site, serial, ends=days).toml()

@@ -62,7 +62,8 @@ async def test_added_volume_raises_unit_attentions_and_is_served(served: Served)
 
 
 async def test_removed_and_added_volume_keeps_its_data(served: Served) -> None:
-    write, read = bytes.fromhex("2a00 00000003 00 0001 00"), bytes.fromhex("2800 00000003 00 0001 00")
+    write = bytes.fromhex("2a00 00000003 00 0001 00")
+    read = bytes.fromhex("2800 00000003 00 0001 00")
     assert (await served.session.execute(1, write, b"k" * 512)).status == 0
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1))
     assert [await served.sense(lun) for lun in (0, 1)] == ["6 3f0e", "5 2500"]
@@ -72,7 +73,8 @@ async def test_removed_and_added_volume_keeps_its_data(served: Served) -> None:
 
 
 async def test_adding_a_known_volume_fails_if_its_file_is_missing(served: Served, tmp_path: Path) -> None:
-    stay, mount = (VOLUME.format(0, 1), VOLUME.format(1, 1)), tmp_path / "mount"
+    stay = (VOLUME.format(0, 1), VOLUME.format(1, 1))
+    mount = tmp_path / "mount"
     mount.mkdir()
     mounted = VOLUME.format(2, 1).replace("v2.img", "mount/v2.img")
     assert "configuration reloaded" in await served.reload(*stay, mounted)

@@ -90,6 +90,7 @@ def test_other_arrays_leave_no_import_for_later(option: str, tmp_path: Path) -> 
 )
 def test_parser_imports_only_the_chosen_command(line: str, expected: set[str]) -> None:
     program = "import sys, target.cli.main as cli; cli.parse_arguments(sys.argv[1:]); print(*sys.modules)"
-    modules, package = list_modules(program, *line.split()), "target.cli.commands."
+    modules = list_modules(program, *line.split())
+    package = "target.cli.commands."
     assert {name.removeprefix(package) for name in modules if name.startswith(package)} == expected
     assert modules.isdisjoint({"cryptography", "target.management.setup.commands", "target.array.array"})

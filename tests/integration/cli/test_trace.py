@@ -28,7 +28,8 @@ async def test_cdb_trace_logs_one_line_per_command(tmp_path: Path) -> None:
 
 
 async def test_packet_capture_is_decoded_by_tshark(tmp_path: Path, require_tool: Callable[[str], str]) -> None:
-    tshark, capture = require_tool("tshark"), tmp_path / "trace.pcapng"
+    tshark = require_tool("tshark")
+    capture = tmp_path / "trace.pcapng"
     arguments = "--volume", f"64MiB,file={tmp_path}/disk", "--trace", str(capture)
     async with running_array(tmp_path, "--portal", "127.0.0.1:0", "--portal", "[::1]:0", *arguments) as array:
         session = await array.connect()

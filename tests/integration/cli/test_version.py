@@ -69,10 +69,8 @@ def test_wheel_and_sdist_keep_the_commit_and_an_editable_install_follows_it(
     checkout, version = clone
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     tools = *project["build-system"]["requires"], *project["tool"]["hatch"]["build"]["hooks"]["custom"]["dependencies"]
-    pip, build = (
-        (sys.executable, "-m", "pip", "--python=venv/bin/python", "install"),
-        ("venv/bin/python", "-m", "build"),
-    )
+    pip = (sys.executable, "-m", "pip", "--python=venv/bin/python", "install")
+    build = ("venv/bin/python", "-m", "build")
     run(tmp_path, sys.executable, "-m", "venv", "--without-pip", "venv")
     run(tmp_path, *pip, "--no-compile", "build", "editables", *tools)
     # Isolated builds would install all dependencies four times, so borrow those of this environment.

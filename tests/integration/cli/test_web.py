@@ -96,7 +96,8 @@ def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool:
         pair.a.host().execute(Reserve6())
         with pytest.raises(ReservationConflict):
             pair.b.host().execute(Reserve6())
-        a, b = scraped(pair.a), scraped(pair.b)
+        a = scraped(pair.a)
+        b = scraped(pair.b)
     for line in (
         'duration_seconds_count{direction="write",lun="1",volume="data"} 3.0',
         'duration_seconds_bucket{direction="read",le="1.0",lun="1",volume="data"} 3.0',
@@ -136,7 +137,8 @@ async def test_token_is_accepted_as_bearer_or_basic_authentication(tmp_path: Pat
 
 
 async def test_reload_reads_the_password_again(tmp_path: Path) -> None:
-    token, state = tmp_path / "token", tmp_path / "state"
+    token = tmp_path / "token"
+    state = tmp_path / "state"
     token.touch(mode=0o600)
     token.write_text("the first password")
     arguments = configure(tmp_path, f'token_file = "{token}"')

@@ -77,7 +77,9 @@ async def create_pair(array: SiteArray, lun: int, options: PairOption = PairOpti
 async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path, browser: Browser) -> None:
     async with WitnessProcess(tmp_path) as witness:
         sites = TwoSites(SiteArray, tmp_path, PAIRS, witnesses=(witness.direct_url, witness.direct_url))
-        berlin, paris, address = sites.a, sites.b, f"127.0.0.1:{free_port()}"
+        berlin = sites.a
+        paris = sites.b
+        address = f"127.0.0.1:{free_port()}"
         name_sites(sites)
         paris.arguments += ["--http", address]
         async with sites:
@@ -131,7 +133,8 @@ async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Br
 
 @pytest.mark.slow
 async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_path: Path, browser: Browser) -> None:
-    sites, address = TwoSites(SiteArray, tmp_path, [PairSpec("db", "64MiB"), PairSpec("idle")]), free_port()
+    sites = TwoSites(SiteArray, tmp_path, [PairSpec("db", "64MiB"), PairSpec("idle")])
+    address = free_port()
     name_sites(sites)
     sites.a.arguments += ["--http", f"127.0.0.1:{address}"]
     async with sites:
@@ -185,10 +188,12 @@ async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path,
 
 @pytest.mark.slow
 async def test_page_and_metrics_show_a_backup_at_its_source_and_vault(tmp_path: Path, browser: Browser) -> None:
-    berlin, oslo = ManagedSite(tmp_path, "berlin"), ManagedSite(tmp_path, "oslo")
+    berlin = ManagedSite(tmp_path, "berlin")
+    oslo = ManagedSite(tmp_path, "oslo")
     for site in (berlin, oslo):
         site.options = replace(site.options, http=Address("127.0.0.1", free_port()))
-    token, _ = oslo.init_vault("9d"), berlin.init()
+    token = oslo.init_vault("9d")
+    _ = berlin.init()
     async with running(berlin), running(oslo):
         await berlin.manage("volume add", name="db", size="16M")
         await berlin.manage("backup add", name="db", token=token, every="300d")

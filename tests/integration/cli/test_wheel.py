@@ -29,7 +29,8 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:
-    pairvol, config = prefix / "bin/pairvol", tmp_path / "site-a.toml"
+    pairvol = prefix / "bin/pairvol"
+    config = tmp_path / "site-a.toml"
     config.write_text(output(pairvol, "config", "example", "site-a"))
     assert "configuration is valid" in output(pairvol, "config", "check", "--config", config, "--portal", "127.0.0.1:0")
 

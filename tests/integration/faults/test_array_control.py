@@ -76,11 +76,14 @@ def test_seed_selects_the_surviving_writes() -> None:
 
 
 def test_seeded_power_cut_leaves_a_version_no_older_than_the_durable_one(iscsi_array: IscsiArray) -> None:
-    choices, disk = random.Random(0), iscsi_array.device()
+    choices = random.Random(0)
+    disk = iscsi_array.device()
     for seed in range(10):
         allowed = [{each} for each in read_letters(disk, 0, 16)]
         for letter in range(1 + seed * 20, 21 + seed * 20):
-            lba, blocks, fua = choices.randrange(12), choices.randint(1, 4), choices.random() < 0.3
+            lba = choices.randrange(12)
+            blocks = choices.randint(1, 4)
+            fua = choices.random() < 0.3
             write(disk, lba, bytes([letter] * blocks), fua=fua)
             allowed[lba : lba + blocks] = [{letter} if fua else each | {letter} for each in allowed[lba : lba + blocks]]
         cycle_power(iscsi_array, seed)
@@ -141,7 +144,8 @@ def test_array_without_a_record_refuses_what_needs_one(iscsi_array_factory: Arra
 
 def test_transitioning_port_rejects_io_and_is_reported(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory(ports=2)
-    first, second = array.device(port=1), array.device(port=2)
+    first = array.device(port=1)
+    second = array.device(port=2)
     array.port(2).alua = "transitioning"
     assert [read(each).sense for each in (first, first, second, second)] == ["6/2A/06", None, "6/2A/06", "2/04/0A"]
     groups = second.send(REPORT_TARGET_PORT_GROUPS, read=256).data
@@ -152,7 +156,8 @@ def test_transitioning_port_rejects_io_and_is_reported(iscsi_array_factory: Arra
 
 def test_port_that_is_down_stays_down_across_a_restart(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory(ports=2)
-    first, second = array.device(port=1), array.device(port=2)
+    first = array.device(port=1)
+    second = array.device(port=2)
     array.port(1).down()
     assert read(second).is_good
     with pytest.raises(SessionLost):
@@ -165,7 +170,8 @@ def test_port_that_is_down_stays_down_across_a_restart(iscsi_array_factory: Arra
 
 
 def test_port_redirects_to_another_array(iscsi_array_factory: ArrayFactory) -> None:
-    array, other = iscsi_array_factory(), iscsi_array_factory("1M,vendor=OTHER")
+    array = iscsi_array_factory()
+    other = iscsi_array_factory("1M,vendor=OTHER")
     array.port(1).redirect(other)
     assert b"OTHER" in array.device().send("12 00 00 00 24 00", read=36).data
     array.port(1).redirect(None)
@@ -175,13 +181,15 @@ def test_port_redirects_to_another_array(iscsi_array_factory: ArrayFactory) -> N
 def test_unit_attention_reaches_the_chosen_host_once(iscsi_array: IscsiArray) -> None:
     with pytest.raises(UserError, match="no host is logged in"):
         iscsi_array.unit_attention("2A/09")
-    a, b = iscsi_array.device(host="a"), iscsi_array.device(host="b")
+    a = iscsi_array.device(host="a")
+    b = iscsi_array.device(host="b")
     iscsi_array.unit_attention("F1/02", host="a")
     assert [read(each).sense for each in (b, a, a)] == [None, "6/F1/02", None]
 
 
 def test_resize_grows_the_volume_and_notifies_hosts(iscsi_array: IscsiArray) -> None:
-    disk, last = iscsi_array.device(), (128 << 20) // 512 - 1
+    disk = iscsi_array.device()
+    last = (128 << 20) // 512 - 1
     iscsi_array.resize("128M")
     assert [read(disk, last).sense for _ in range(2)] == ["6/2A/09", None]
     with pytest.raises(UserError, match="can only grow"):
@@ -198,7 +206,8 @@ def test_device_authenticates_with_the_chap_secret_of_the_array(iscsi_array_fact
 
 
 def test_history_describes_each_command(iscsi_array_factory: ArrayFactory) -> None:
-    array, begun = iscsi_array_factory(["1M", "1M"], ports=2), time.time()
+    array = iscsi_array_factory(["1M", "1M"], ports=2)
+    begun = time.time()
     disk = array.device(1, "a", port=2)
     assert [each.name for each in array.requests] == ["LOGIN"]
     write(disk, 7, b"ab")

@@ -22,7 +22,8 @@ from target.configuration.reload import volume_changes
 from target.harness.processes import ROOT
 from target.scsi.unit.limits import BlockLimits
 
-INVALID_FIELD, INVALID_OPCODE = "5/24/00", "5/20/00"
+INVALID_FIELD = "5/24/00"
+INVALID_OPCODE = "5/20/00"
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +56,8 @@ def read_vpd(disk: Device, code: int) -> bytes:
 
 @pytest.mark.parametrize("name", SHIPPED)
 def test_capture_of_an_emulation_returns_its_profile(iscsi_array_factory: ArrayFactory, capture, name: str) -> None:
-    shipped, captured = load_device_profile(name, ""), capture(iscsi_array_factory(f"8M,emulate={name}").url)
+    shipped = load_device_profile(name, "")
+    captured = capture(iscsi_array_factory(f"8M,emulate={name}").url)
     assert replace(captured, vpd=shipped.vpd, login=shipped.login) == shipped
     assert captured.login == shipped.login or name == "scsi_debug"
     assert {code: len(body) for code, body in captured.vpd.items()} == {
@@ -240,7 +242,8 @@ def test_settings_override_the_profile(iscsi_array_factory: ArrayFactory, captur
 def test_added_volume_emulates_and_its_missing_command_can_get_a_reply(iscsi_array_factory: ArrayFactory) -> None:
     array = iscsi_array_factory("8M,emulate=lio")
     array.add_volume("8M,emulate=tgt")
-    disk, log_sense = array.device(1), "4d 00 40 00 000000 0040 00"
+    disk = array.device(1)
+    log_sense = "4d 00 40 00 000000 0040 00"
     assert disk.send(log_sense, read=64).sense == INVALID_OPCODE
     array.reply(on="LOG SENSE", data=bytes.fromhex("00 00 0001 00"))
     assert disk.send(log_sense, read=64).is_good

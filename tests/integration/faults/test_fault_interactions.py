@@ -76,7 +76,8 @@ def test_held_read_does_not_hold_an_atomic_write(iscsi_array: IscsiArray) -> Non
 
 def test_cli_removes_a_fault_that_holds_an_ordered_command(iscsi_array: IscsiArray) -> None:
     nexus = ITNexus("iqn.2026-11.org.example:a", bytes(6), 1)
-    task, held = ScsiTask(nexus, 0, 1, read_cdb(0), b"", 512, TaskAttribute.ORDERED), iscsi_array.hold(lun=0)
+    task = ScsiTask(nexus, 0, 1, read_cdb(0), b"", 512, TaskAttribute.ORDERED)
+    held = iscsi_array.hold(lun=0)
     pending = iscsi_array.thread.submit(iscsi_array.array.server.execute(task))
     held.wait()
     assert cli(["-a", iscsi_array.url, "fault", "0", "none"]) == 0
@@ -85,7 +86,8 @@ def test_cli_removes_a_fault_that_holds_an_ordered_command(iscsi_array: IscsiArr
 
 def test_bad_digest_does_not_report_an_unknown_outcome_as_aborted(iscsi_array: IscsiArray, monkeypatch) -> None:
     """The peer of a pair can return such an outcome, and the connection must then close without a response."""
-    disk, server = iscsi_array.device(digests=True), iscsi_array.array.server
+    disk = iscsi_array.device(digests=True)
+    server = iscsi_array.array.server
     dispatch = server._dispatch
 
     def dispatch_to_peer(context):
@@ -99,7 +101,8 @@ def test_bad_digest_does_not_report_an_unknown_outcome_as_aborted(iscsi_array: I
 
 
 def test_short_does_not_hit_a_read_that_is_short_enough_but_has_a_large_buffer(iscsi_array: IscsiArray) -> None:
-    disk, fault = iscsi_array.device(), iscsi_array.fault("short=512", times=1)
+    disk = iscsi_array.device()
+    fault = iscsi_array.fault("short=512", times=1)
     disk.send(read_cdb(0), read=4096)
     assert (fault.hits, read(disk, 0, 2).residual) == (0, 512)
 

@@ -17,7 +17,8 @@ def test_restore_returns_all_volumes_to_any_snapshot(
     iscsi_array_factory: ArrayFactory, tmp_path: Path, volume: str, record: bool
 ) -> None:
     array = iscsi_array_factory([volume.format(tmp_path), "1M"], record=record)
-    disks, snapshots = [array.device(0), array.device(1)], {}
+    disks = [array.device(0), array.device(1)]
+    snapshots = {}
     for letters in (b"aa", b"bb", b"cc"):
         assert all(write(disk, 127, letters).is_good for disk in disks)
         snapshots[letters] = array.snapshot()
@@ -44,8 +45,11 @@ def test_snapshot_has_unflushed_writes_and_a_power_cut_does_not_undo_the_restore
 
 
 def test_unusable_snapshot_is_rejected_without_a_restart(iscsi_array_factory: ArrayFactory) -> None:
-    array, other = iscsi_array_factory("1M"), iscsi_array_factory("1M")
-    disk, deleted, erased = array.device(), array.snapshot(), array.snapshot()
+    array = iscsi_array_factory("1M")
+    other = iscsi_array_factory("1M")
+    disk = array.device()
+    deleted = array.snapshot()
+    erased = array.snapshot()
     deleted.delete()
     assert disk.send(BLOCK_ERASE).is_good
     for snapshot, message in ((deleted, "was deleted"), (erased, "is invalid"), (other.snapshot(), "same array")):

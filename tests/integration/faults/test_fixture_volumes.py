@@ -11,7 +11,8 @@ BLOCK = b"d" * 512
 @pytest.mark.parametrize("settings", ["1M", "1M,encrypted"])
 def test_direct_write_survives_a_power_cut_that_host_writes_do_not(iscsi_array: IscsiArray, settings: str) -> None:
     volume = iscsi_array.add_volume(settings)
-    disk, before = iscsi_array.device(volume.lun), volume.read(1)
+    disk = iscsi_array.device(volume.lun)
+    before = volume.read(1)
     assert write(disk, 0).is_good and write(disk, 1).is_good
     volume.write(0, BLOCK)
     iscsi_array.power_cut()
@@ -48,7 +49,8 @@ def test_invalid_range_is_rejected(iscsi_array_factory: ArrayFactory) -> None:
 
 
 def test_site_reads_its_replica_and_keeps_an_added_volume(active_active_pair: ActiveActivePair) -> None:
-    site, disk = active_active_pair.b, active_active_pair.a.device()
+    site = active_active_pair.b
+    disk = active_active_pair.a.device()
     assert write(disk).is_good and site.volume().read() == read(disk).data
     with pytest.raises(UserError, match="through an initiator"):
         site.volume().write(0, BLOCK)

@@ -34,7 +34,8 @@ async def call(http: aiohttp.ClientSession, method: str, path: str, body: str = 
 
 
 async def test_fault_is_active_when_the_request_returns(array: IscsiArray, http) -> None:
-    first, second = array.device(0), array.device(1)
+    first = array.device(0)
+    second = array.device(1)
     for _ in range(10):
         (added,) = await call(http, "POST", "/luns/1/faults", "fail,on=read,lba=100")
         assert (read(first, 100).sense, read(second, 100).sense) == (None, "3/11/00")
@@ -93,7 +94,9 @@ def test_concurrent_resizes_do_not_shrink_the_volume(iscsi_array_factory: ArrayF
 
 
 async def test_restart_completes_after_its_client_has_disconnected(array: IscsiArray, http, monkeypatch) -> None:
-    has_begun, can_continue, has_ended = threading.Event(), asyncio.Event(), threading.Event()
+    has_begun = threading.Event()
+    can_continue = asyncio.Event()
+    has_ended = threading.Event()
     restart = array._testbed.restart
 
     async def restart_slowly() -> None:

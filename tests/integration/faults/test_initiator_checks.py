@@ -21,7 +21,8 @@ from target.scsi.unit.limits import BlockLimits
 from tests.support.array_command import run
 from tests.support.client_tools import patterned, run_tool
 
-BREAKS_MUST, BREAKS_SHOULD = "12 00 83 0200 00", "28 00 00000000 00 0002 00"
+BREAKS_MUST = "12 00 83 0200 00"
+BREAKS_SHOULD = "28 00 00000000 00 0002 00"
 CLIENT = """
 import os, sys, urllib.request
 from pairvol.testing import Device
@@ -200,7 +201,8 @@ def exchange_pdus(array: IscsiArray) -> list[bytes]:
     url = urlsplit(array.url)
     names = {"InitiatorName": "iqn.2026-11.org.example:Host", "TargetName": url.path.split("/")[1]}
     requests: list[pdus.Pdu] = [pdus.LoginRequestPdu(transit=True, csg=1, nsg=3, data=format_text(names))]
-    write, read = "2a 00 00000000 00 0001 00", "28 00 00000000 00 0001 00"
+    write = "2a 00 00000000 00 0001 00"
+    read = "28 00 00000000 00 0001 00"
     for number, cdb in enumerate((read, write, read, BREAKS_MUST, BREAKS_SHOULD, "08 1fffff 01 00", "08 000000 01 04")):
         data = patterned(512) if cdb == write else b""
         command = pdus.ScsiCommandPdu(read=not data, write=bool(data), expected_data_transfer_length=512, data=data)

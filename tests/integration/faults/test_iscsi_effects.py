@@ -40,7 +40,8 @@ CHAP = ("user", "secret123456")
 
 @pytest.mark.parametrize(("effect", "stored"), [("disconnect", b"a\0"), ("disconnect=after", b"ab")])
 def test_connection_is_reset_at_the_chosen_command(iscsi_array: IscsiArray, effect: str, stored: bytes) -> None:
-    disk, other = iscsi_array.device(), iscsi_array.device()
+    disk = iscsi_array.device()
+    other = iscsi_array.device()
     iscsi_array.fault(effect, on="write", after=1)
     assert write(disk, 0, b"a").is_good
     with pytest.raises(SessionLost, match="reset by peer"):
@@ -66,7 +67,8 @@ async def test_commands_behind_the_reset_are_not_executed(iscsi_array: IscsiArra
 @pytest.mark.parametrize("digest", ["header", "data"])
 def test_bad_digest_hits_only_sessions_that_use_digests(iscsi_array: IscsiArray, digest: str) -> None:
     fault = iscsi_array.fault(f"bad-digest={digest}", on="read", after=1)
-    plain, checked = iscsi_array.device(), iscsi_array.device(digests=True)
+    plain = iscsi_array.device()
+    checked = iscsi_array.device(digests=True)
     assert read(plain).is_good and read(plain).is_good and read(checked).is_good
     with pytest.raises(SessionError, match="digest"):
         read(checked)
@@ -122,7 +124,8 @@ async def test_held_nops_are_limited(iscsi_array: IscsiArray) -> None:
 
 
 def test_ping_closes_only_the_session_whose_reply_is_ignored(iscsi_array: IscsiArray) -> None:
-    a, b = iscsi_array.device(host="a"), iscsi_array.device(host="b")
+    a = iscsi_array.device(host="a")
+    b = iscsi_array.device(host="b")
     iscsi_array.fault("ignore", on="nop-reply", host="a")
     assert iscsi_array.ping(host="b") and not iscsi_array.ping(1, host="a")
     with pytest.raises(SessionLost):

@@ -41,13 +41,15 @@ def test_page_selects_the_reply(iscsi_array: IscsiArray) -> None:
 
 def test_unimplemented_command_is_rejected_unless_the_reply_hits(iscsi_array: IscsiArray) -> None:
     iscsi_array.reply(0xE7, host="a", lun=0, after=1, times=1)
-    a, b = iscsi_array.device(host="a"), iscsi_array.device(host="b")
+    a = iscsi_array.device(host="a")
+    b = iscsi_array.device(host="b")
     replies = [disk.send(VENDOR_CDB, write=b"data") for disk in (a, b, a, a)]
     assert [each.sense for each in replies] == ["5/20/00", "5/20/00", None, "5/20/00"] and replies[2].residual == 0
 
 
 def test_reply_bypasses_no_unit_attention_or_reservation(iscsi_array: IscsiArray) -> None:
-    fault, disk = iscsi_array.reply(0xE7), iscsi_array.device()
+    fault = iscsi_array.reply(0xE7)
+    disk = iscsi_array.device()
     iscsi_array.unit_attention("2A/09")
     assert disk.send(VENDOR_CDB).sense == "6/2A/09"
     assert iscsi_array.device(host="b").send("16 00 00 00 00 00").is_good

@@ -91,7 +91,9 @@ def test_command_with_an_injected_status_is_not_executed(iscsi_array: IscsiArray
 @pytest.mark.parametrize("error", ["sense=1/17/01", "sense=0/00/00", "status=CONDITION MET"])
 def test_command_that_reports_success_is_executed(iscsi_array: IscsiArray, disk: Device, error: str) -> None:
     iscsi_array.fault(f"fail,{error},times=2")
-    written, first, second = write(disk), read(disk), read(disk)
+    written = write(disk)
+    first = read(disk)
+    second = read(disk)
     assert [each.is_good for each in (written, first, second)] == [False, False, True]
     assert first.data == second.data == b"x" * 512 and written.residual == first.residual == 0
 
@@ -153,7 +155,8 @@ def test_held_commands_run_in_order_when_released(iscsi_array: IscsiArray, disk:
 
 
 def test_hang_ends_with_its_duration(iscsi_array: IscsiArray, disk: Device) -> None:
-    begun, fault = time.monotonic(), iscsi_array.hold(duration=0.2)
+    begun = time.monotonic()
+    fault = iscsi_array.hold(duration=0.2)
     assert read(disk).is_good and read(disk).is_good
     assert time.monotonic() - begun >= 0.2 and fault.hits <= 1
 
@@ -219,7 +222,8 @@ def test_schedule_counts_only_matching_commands(iscsi_array: IscsiArray, disk: D
 
 def test_fault_interrupts_and_restores_the_fast_path(iscsi_array_factory: ArrayFactory, tmp_path) -> None:
     array = iscsi_array_factory(f"1M,file={tmp_path}/disk", record=False)
-    disk, server = array.device(), array.array.server
+    disk = array.device()
+    server = array.array.server
     (nexus,) = server.logical_units[0].unit_attentions.nexuses
     assert read(disk).is_good and server.fast_path_unit(nexus, 0) is not None
     array.busy(times=1)

@@ -23,7 +23,8 @@ from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_pair import RecordingPair
 from tests.support.iscsi_driver import IQN, TARGET
 
-QUORUM, DATA = 0, 1
+QUORUM = 0
+DATA = 1
 ISID = bytes.fromhex("800000000001")
 ADMIN, HOST, REMOTE_HOST = (f"iqn.2026-11.org.example:{name}" for name in ("admin", "host", "remote"))
 SHIM = SHIM_INITIATOR_NAME.format("node1")
@@ -104,7 +105,8 @@ async def test_role_of_an_open_session_follows_a_reload(bench: Bench) -> None:
 
 
 async def test_shim_arbitrates_for_a_host_on_its_machine(bench: Bench) -> None:
-    shim, _ = await bench.log_in(SHIM), await bench.log_in(HOST)
+    shim = await bench.log_in(SHIM)
+    _ = await bench.log_in(HOST)
     deadline: Any = SimpleNamespace(remaining=lambda: 30.0)
     assert (await arbitrate(shim, ITNexus(HOST, ISID), QUORUM, deadline, lambda: True)).has_won
     assert bench.units[QUORUM].reservation.holder == ITNexus(HOST, ISID)
@@ -113,7 +115,8 @@ async def test_shim_arbitrates_for_a_host_on_its_machine(bench: Bench) -> None:
 
 
 async def test_shim_gets_nothing_but_plain_claims_on_quorum_volumes(bench: Bench) -> None:
-    shim, _ = await bench.log_in(SHIM), await bench.log_in(HOST)
+    shim = await bench.log_in(SHIM)
+    _ = await bench.log_in(HOST)
     others = set(PairOut) - {PairOut.RESYNC, PairOut.SWAP_RESYNC, PairOut.WITHDRAW}
     assert not any([await is_allowed(shim, action, HOST) for action in others])
     assert not any([await is_allowed(shim, PairOut.RESYNC, HOST, option) for option in PairOption])
@@ -129,7 +132,8 @@ async def test_shim_may_withdraw_but_not_claim_for_a_host_that_has_logged_out(be
 
 
 async def test_shim_cannot_act_for_a_host_on_another_machine(bench: Bench) -> None:
-    shim, _ = await bench.log_in(SHIM), await bench.log_in(HOST)
+    shim = await bench.log_in(SHIM)
+    _ = await bench.log_in(HOST)
     next(each for each in bench.portal.logged_in if each.nexus == ITNexus(HOST, ISID)).host = "192.0.2.8"
     for claimant in (HOST, REMOTE_HOST):
         assert not await is_allowed(shim, PairOut.RESYNC, claimant)

@@ -47,13 +47,15 @@ async def write(initiator: RawInitiator, area: int, version: int, share: float) 
     sent = 0
     while sent < share * total:
         r2t = await initiator.expect(R2TPdu)
-        length, start = r2t.desired_data_transfer_length, 0
+        length = r2t.desired_data_transfer_length
+        start = 0
         while start < length and sent < share * total:
             size = min(65536, length - start)
             data = version.to_bytes(4, "big") * (size // 4)
             final = start + size == length
             initiator.send(DataOutPdu(final, LUN, itt, r2t.ttt, 0, start // 65536, r2t.buffer_offset + start, data))
-            start, sent = start + size, sent + size
+            start = start + size
+            sent = sent + size
     if share < 1:
         return False
     response = await initiator.expect(ScsiResponsePdu)
@@ -62,7 +64,8 @@ async def write(initiator: RawInitiator, area: int, version: int, share: float) 
 
 def drop(rng: random.Random, initiator: RawInitiator) -> None:
     """Abort the connection: after a logout, a LUN reset or garbage, with a TCP reset, or without warning."""
-    writer, method = initiator._writer, rng.randrange(5)
+    writer = initiator._writer
+    method = rng.randrange(5)
     if method == 0:
         initiator.send(LogoutRequestPdu(True, 0, 99, cmd_sn=initiator.cmd_sn))
     elif method == 1:
@@ -96,7 +99,8 @@ async def versions(array: ArrayProcess) -> list[set[int]]:
 async def test_sessions_dropped_during_writes_lose_no_acknowledged_data(tmp_path: Path) -> None:
     rng = random.Random(7143)
     arguments = ("--portal", "127.0.0.1:0", "--volume", f"8MiB,file={tmp_path / 'disk.img'}")
-    acknowledged, sent = [0] * AREAS, [0] * AREAS
+    acknowledged = [0] * AREAS
+    sent = [0] * AREAS
     async with running_array(tmp_path, *arguments) as array:
         resting = sockets_of(array)
         for _ in range(ROUNDS):

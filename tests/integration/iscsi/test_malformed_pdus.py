@@ -153,7 +153,8 @@ def _longest_possible(initiator: RawInitiator, names: dict[str, str]) -> bytes:
     return b"\x43\x87\0\0\xff\xff\xff\xff" + bytes(40 + 255 * 4)
 
 
-INITIATOR_ERROR, MISSING = LoginStatus.INITIATOR_ERROR, LoginStatus.MISSING_PARAMETER
+INITIATOR_ERROR = LoginStatus.INITIATOR_ERROR
+MISSING = LoginStatus.MISSING_PARAMETER
 LOGINS: dict[str, tuple[Prelude, LoginStatus | None, str]] = {
     "random bytes": (_random, None, ""),
     "http": (lambda i, n: b"GET /index.html HTTP/1.1\r\n" + b"Accept: */*\r\n" * 40, None, "data segment of"),

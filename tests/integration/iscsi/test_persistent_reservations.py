@@ -20,11 +20,17 @@ from tests.support.array_process import HOST, ArrayProcess, running_array
 from tests.support.client_tools import SUITES, run_suite
 from tests.support.raw_initiator import RawInitiator
 
-REGISTER, RESERVE, CLEAR, PREEMPT_AND_ABORT, REGISTER_AND_MOVE = 0, 1, 3, 5, 7
-EXCLUSIVE_ACCESS, WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 3, 5
+REGISTER = 0
+RESERVE = 1
+CLEAR = 3
+PREEMPT_AND_ABORT = 5
+REGISTER_AND_MOVE = 7
+EXCLUSIVE_ACCESS = 3
+WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 5
 OTHER = "iqn.2026-11.org.example:other"
 OTHER_ISID = bytes.fromhex("00023d0000aa")
-WRITE, READ = bytes.fromhex("2a000000000000000100"), bytes.fromhex("28000000000000000100")
+WRITE = bytes.fromhex("2a000000000000000100")
+READ = bytes.fromhex("28000000000000000100")
 BLOCK = 512
 
 TWO_PORTAL_GROUPS = """

@@ -31,7 +31,8 @@ from tests.support.chap_login import counting_bytes
 from tests.support.iscsi_driver import IQN, TARGET
 from tests.support.raw_initiator import RawInitiator
 
-MASKED, ALL = "iqn.2026-11.org.example:masked", "iqn.2026-11.org.example:all"
+MASKED = "iqn.2026-11.org.example:masked"
+ALL = "iqn.2026-11.org.example:all"
 RULES = (AccessRule(MASKED, mask=LunMask(frozenset({1}))), AccessRule(ALL))
 WRITE = ScsiCommandPdu(
     write=True,
@@ -87,7 +88,8 @@ async def manage(initiator: RawInitiator, function: int, lun: int = 0) -> TaskFu
 
 
 async def test_lun_mask_of_the_rule_applies_to_the_session(log_in: LogIn) -> None:
-    masked, other = await log_in(MASKED), await log_in(ALL)
+    masked = await log_in(MASKED)
+    other = await log_in(ALL)
     assert [await status(masked, lun) for lun in (0, 1)] == [2, 0]
     assert [await status(other, lun) for lun in (0, 1)] == [0, 0]
 
@@ -105,7 +107,8 @@ async def test_lun_mask_of_the_rule_applies_to_the_session(log_in: LogIn) -> Non
 async def test_pending_write_survives_a_reset_by_a_host_that_cannot_see_its_lun(
     function: int, response: TaskFunctionResponse, log_in: LogIn
 ) -> None:
-    masked, other = await log_in(MASKED), await log_in(ALL)
+    masked = await log_in(MASKED)
+    other = await log_in(ALL)
     itt = other.command(WRITE)
     r2t = await other.expect(R2TPdu)
     assert await manage(masked, function) is response
@@ -117,7 +120,8 @@ async def test_pending_write_survives_a_reset_by_a_host_that_cannot_see_its_lun(
 
 async def test_pending_write_is_aborted_by_a_reset_from_a_host_that_sees_its_lun(log_in: LogIn) -> None:
     """Control for the previous test: it shows that a reset can abort the write."""
-    resetter, other = await log_in(ALL), await log_in(MASKED)
+    resetter = await log_in(ALL)
+    other = await log_in(MASKED)
     write = replace(WRITE, lun=lun_to_bytes(1))
     other.command(write)
     r2t = await other.expect(R2TPdu)
@@ -155,7 +159,8 @@ ACCOUNT = ChapAccount("joe", Secret(b"correct horse battery"))
 async def test_session_is_dropped_when_access_is_revoked(
     rules: tuple[AccessRule, ...], log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
-    masked, other = await log_in(MASKED), await log_in(ALL)
+    masked = await log_in(MASKED)
+    other = await log_in(ALL)
     access.rules = rules
     portal.recheck_access((0, 1))
     assert await dropped(masked)
@@ -174,7 +179,8 @@ async def test_session_is_dropped_when_access_is_revoked(
 async def test_session_survives_a_rule_change_that_keeps_its_access(
     rules: tuple[AccessRule, ...], log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
-    masked, other = await log_in(MASKED), await log_in(ALL)
+    masked = await log_in(MASKED)
+    other = await log_in(ALL)
     access.rules = rules
     portal.recheck_access((0, 1))
     assert [await status(masked, 1), await status(other, 0)] == [0, 0]
@@ -187,7 +193,8 @@ async def test_session_survives_gaining_a_lun(
     rules: tuple[AccessRule, ...], log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
     """The old LUN reports REPORTED LUNS DATA HAS CHANGED, and the new LUN reports power on."""
-    masked, other = await log_in(MASKED), await log_in(ALL)
+    masked = await log_in(MASKED)
+    other = await log_in(ALL)
     access.rules = rules
     portal.recheck_access((0, 1))
     assert [await status(masked, lun) for lun in (1, 0, 1, 0)] == [2, 2, 0, 0]
@@ -197,7 +204,8 @@ async def test_session_survives_gaining_a_lun(
 async def test_session_that_loses_one_lun_keeps_the_other_and_releases_its_reservation(
     log_in: LogIn, portal: IscsiPortal, access: AccessControl
 ) -> None:
-    session, other = await log_in(ALL), await log_in(MASKED)
+    session = await log_in(ALL)
+    other = await log_in(MASKED)
     session.command(ScsiCommandPdu(lun=lun_to_bytes(1), cdb=b"\x16" + bytes(15)))
     assert (await session.expect(ScsiResponsePdu)).status == 0
     assert await status(other, 1) == 0x18

@@ -89,7 +89,9 @@ async def test_qemu_img_info(lun: int, array: ArrayProcess, require_tool: Requir
 async def test_qemu_img_convert_round_trip_preserves_the_data(
     lun: int, array: ArrayProcess, require_tool: RequireTool, tmp_path: Path
 ) -> None:
-    tool, image, back = require_tool("qemu-img"), tmp_path / "image", tmp_path / "back"
+    tool = require_tool("qemu-img")
+    image = tmp_path / "image"
+    back = tmp_path / "back"
     image.write_bytes(patterned(SIZE))
     await run_tool(tool, "convert", "-n", "-f", "raw", "-O", "raw", str(image), array.urls[lun])
     await run_tool(tool, "convert", "-f", "raw", "-O", "raw", array.urls[lun], str(back))

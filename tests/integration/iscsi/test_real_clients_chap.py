@@ -123,7 +123,8 @@ async def test_libiscsi_tools(
 
 
 async def test_iscsi_swp_changes_the_page(array: ChapArray, require_tool: RequireTool) -> None:
-    tool, where = require_tool("iscsi-swp"), url(array.process.address, unit(array, 1), target_secret=TARGET_SECRET)
+    tool = require_tool("iscsi-swp")
+    where = url(array.process.address, unit(array, 1), target_secret=TARGET_SECRET)
     for word, before, after in (("on", "SWP:0", "SWP:1"), ("off", "SWP:1", "SWP:0")):
         assert before in await run_tool(tool, "-i", CLIENT, "--swp", word, where)
         assert after in await run_tool(tool, "-i", CLIENT, where)
@@ -234,7 +235,9 @@ async def test_qemu_img(
     require_tool: RequireTool,
     tmp_path: Path,
 ) -> None:
-    tool, image, back = require_tool("qemu-img"), tmp_path / "image", tmp_path / "back"
+    tool = require_tool("qemu-img")
+    image = tmp_path / "image"
+    back = tmp_path / "back"
     image.write_bytes(patterned(SIZE))
     disk = _qemu_arguments(array, address, digest, qemu_secret)
     output = await run_tool(tool, "info", *disk[:2], "--output=json", *disk[2:])

@@ -56,7 +56,8 @@ async def test_snapshot_at_the_peer_advises_site_option_if_that_works(berlin: Ma
 
 
 async def test_short_name_selects_a_host_unless_it_is_ambiguous(berlin: ManagedSite) -> None:
-    first, second = "iqn.2026-11.org.example:node", "iqn.2026-11.com.example:node"
+    first = "iqn.2026-11.org.example:node"
+    second = "iqn.2026-11.com.example:node"
     await succeed(berlin, f"host add {first}")
     assert f"host {first}, near paris" in await succeed(berlin, "host set node --near paris")
     assert "selected as 'node'" in await succeed(berlin, f"events {first}")

@@ -27,7 +27,8 @@ from tests.support.site_records import store_pending
 
 pytestmark = pytest.mark.slow
 
-HOST, RETIRED = "iqn.2026-11.org.example:node1", "iqn.2026-11.org.example:retired"
+HOST = "iqn.2026-11.org.example:node1"
+RETIRED = "iqn.2026-11.org.example:retired"
 DATA = b"d" * 512
 SHOP = {"mode": "active/active", "group": "shop"}
 
@@ -71,7 +72,9 @@ async def is_healthy(site: ManagedSite) -> bool:
 
 
 async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(sites: ManagedSites) -> None:
-    berlin, paris, backup = sites.berlin, sites.paris, sites.directory / "backup"
+    berlin = sites.berlin
+    paris = sites.paris
+    backup = sites.directory / "backup"
     await berlin.manage("volume add", name="old", size="1MiB", **SHOP)
     await paris.manage("volume add", name="kept", size="1MiB", mode="active/passive")
     await berlin.manage("host add", name=RETIRED, groups=["shop"])
@@ -105,7 +108,8 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
 
 
 async def test_volume_changes_its_mode_and_group_with_its_data_hosts_and_lun(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     await berlin.manage("volume add", name="mail", size="1MiB", lun=7)
     await paris.manage("volume add", name="scratch", size="1MiB", lun=7)
     await berlin.manage("host add", name=HOST, volumes=["mail"])
@@ -146,7 +150,8 @@ async def test_replacement_site_gets_the_size_to_which_the_survivor_has_grown(si
 
 
 async def test_survivor_stops_replicating_and_the_returning_site_keeps_only_its_file(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     before = await describe(berlin, "wwid")
     await paris.kill()
     await write(berlin, 0)
@@ -169,8 +174,10 @@ async def test_survivor_stops_replicating_and_the_returning_site_keeps_only_its_
 async def test_failover_cancels_a_volume_set_that_would_keep_the_stale_replica(
     sites: ManagedSites, is_regrouped: bool
 ) -> None:
-    berlin, paris = sites.berlin, sites.paris
-    before, file = await describe(berlin, "wwid", "mode", "pending"), paris.state / "secrets/catalog.json"
+    berlin = sites.berlin
+    paris = sites.paris
+    before = await describe(berlin, "wwid", "mode", "pending")
+    file = paris.state / "secrets/catalog.json"
     await berlin.kill()
 
     async def has_taken_over() -> bool:
@@ -201,7 +208,8 @@ async def test_failover_cancels_a_volume_set_that_would_keep_the_stale_replica(
 async def test_failure_at_the_peer_takes_the_volume_back_and_health_reports_a_pending_change(
     sites: ManagedSites,
 ) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     obstacle = paris.state / "secrets/.site.json.new"
     obstacle.mkdir()
     with pytest.raises(UserError, match="volume logs at paris: cannot write"):
@@ -218,7 +226,8 @@ async def test_failure_at_the_peer_takes_the_volume_back_and_health_reports_a_pe
 async def test_site_that_returns_without_its_peer_locks_out_removed_hosts_through_the_witness(
     sites: ManagedSites,
 ) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     for name in (HOST, RETIRED):
         await berlin.manage("host add", name=name, volumes=["db"])
     await paris.kill()
@@ -237,7 +246,8 @@ async def test_site_that_returns_without_its_peer_locks_out_removed_hosts_throug
 
 
 async def test_health_reports_an_overridden_setting_until_the_advised_command_is_run(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     await berlin.manage("host add", name=HOST, volumes=["db"])
     await paris.stop()
     await berlin.manage("host add", name=HOST, addresses=["192.0.2.1"], force=True)
@@ -257,7 +267,9 @@ async def test_health_reports_an_overridden_setting_until_the_advised_command_is
 
 
 async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(sites: ManagedSites) -> None:
-    berlin, paris, image = sites.berlin, sites.paris, sites.directory / "lio.img"
+    berlin = sites.berlin
+    paris = sites.paris
+    image = sites.directory / "lio.img"
     wwid = "36001405" + "0123456789abcdef012345678"
     image.write_bytes(DATA * 2048)
     await paris.manage("volume add", name="old", size="1MiB", file=str(image), wwid=wwid, **SHOP)
@@ -272,7 +284,8 @@ async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(si
 async def test_namesake_at_the_peer_becomes_a_replica_only_if_it_fits_and_its_hosts_are_confirmed(
     sites: ManagedSites,
 ) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     for name, block in (("mail", 512), ("logs", 4096)):
         await berlin.manage("volume add", name=name, size="1MiB")
         await paris.manage("volume add", name=name, size="1MiB", block=block)
@@ -284,7 +297,8 @@ async def test_namesake_at_the_peer_becomes_a_replica_only_if_it_fits_and_its_ho
 
 
 async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     await paris.manage("snapshot create", name="db", snapshot="obstacle")
     await paris.kill()
     await write(berlin, 0)
@@ -320,7 +334,8 @@ async def test_removal_deletes_the_snapshots_of_the_peer_only_with_force(sites: 
 async def test_removal_from_a_hung_disk_is_refused_until_the_advised_replacement(
     tmp_path: Path, require_tool: Callable[[str], str], require_root: None
 ) -> None:
-    disk, server = tmp_path / "disk", tmp_path / "server"
+    disk = tmp_path / "disk"
+    server = tmp_path / "server"
     disk.mkdir()
     server.mkdir()
     mount = await ChildProcess.start("bindfs", [require_tool("bindfs"), "-f", str(server), str(disk)], tmp_path)
@@ -349,7 +364,8 @@ async def test_volume_leaves_the_group_of_a_snapshot_only_with_force(sites: Mana
 
 
 async def test_file_of_a_former_p_vol_does_not_share_the_wwid_that_the_survivor_has_kept(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     wwid = (await berlin.manage("volume add", name="mail", size="1MiB", mode="active/passive"))["wwid"]
     await berlin.stop()
     await paris.cli("pair", "takeover", "mail", "--force")
@@ -365,7 +381,9 @@ async def test_file_of_a_former_p_vol_does_not_share_the_wwid_that_the_survivor_
 
 
 async def test_plans_include_the_space_for_the_copy_of_a_thin_volume(sites: ManagedSites) -> None:
-    berlin, paris, image = sites.berlin, sites.paris, sites.directory / "mail.img"
+    berlin = sites.berlin
+    paris = sites.paris
+    image = sites.directory / "mail.img"
     image.write_bytes(b"m" * (2 << 20))
     os.truncate(image, 8 << 20)
 
@@ -382,11 +400,13 @@ async def test_plans_include_the_space_for_the_copy_of_a_thin_volume(sites: Mana
 
 
 async def test_local_volume_is_replicated_only_without_live_registrants_and_with_force(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     lun = (await paris.manage("volume add", name="mail", size="1MiB"))["lun"]
     await paris.manage("host add", name=HOST, volumes=["mail"], chap=False)
     session = await IscsiSession.connect(*paris.address, paris.iqn, HOST)
-    register, key = bytes.fromhex("5f 06 00 0000 00000018 00"), (7).to_bytes(16) + bytes.fromhex("00000000 01000000")
+    register = bytes.fromhex("5f 06 00 0000 00000018 00")
+    key = (7).to_bytes(16) + bytes.fromhex("00000000 01000000")
     assert (await execute_with_ua_retry(session, lun, register, key, 0, TIMEOUT_SECONDS)).status == 0
     with pytest.raises(UserError, match=f"reserved or registered by {HOST}"):
         await berlin.manage("volume set", name="mail", force=True, **SHOP)
@@ -447,7 +467,8 @@ async def promote_paris_while_berlin_is_down(sites: ManagedSites, lun: int) -> N
 @pytest.mark.parametrize("is_kept", [True, False], ids=["kept", "removed"])
 async def test_removal_waits_for_a_decision_at_a_site_that_has_served_alone(tmp_path: Path, is_kept: bool) -> None:
     async with ManagedSites(tmp_path) as sites:
-        berlin, paris = sites.berlin, sites.paris
+        berlin = sites.berlin
+        paris = sites.paris
         await paris.manage("volume add", name="db", size="4MiB", **SHOP)
         lun = (await paris.manage("volume add", name="logs", size="1MiB", **SHOP))["lun"]
         await paris.manage("snapshot create", name="shop", snapshot="nightly")
@@ -484,7 +505,8 @@ async def test_removal_waits_for_a_decision_at_a_site_that_has_served_alone(tmp_
 
 
 async def test_confirmed_removal_leaves_the_local_volume_of_the_peer_with_its_hosts(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     await berlin.manage("host add", name=HOST, volumes=["db"])
     await paris.kill()
     await write(berlin, 0)

@@ -38,7 +38,8 @@ async def array(tmp_path: Path) -> AsyncIterator[ArrayProgram]:
 
 
 async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: ArrayProgram, tmp_path: Path) -> None:
-    state, file = tmp_path / "state", tmp_path / "site.toml"
+    state = tmp_path / "state"
+    file = tmp_path / "site.toml"
     file.write_text(CONFIG.replace("1MiB", "3MiB") + SECOND_VOLUME)
     changes = 'volume db: size: "1MiB" -> "3MiB"\nvolume log: added\nberlin: configuration reloaded\n'
     assert await local_cli(state, "config", "reload") == (0, changes, "")
@@ -68,7 +69,8 @@ async def test_commands_extend_the_file_and_the_socket_ignores_access_rules(
 
 
 async def test_removed_section_renumbers_no_lun_at_a_reload_or_a_restart(array: ArrayProgram, tmp_path: Path) -> None:
-    state, file = tmp_path / "state", tmp_path / "site.toml"
+    state = tmp_path / "state"
+    file = tmp_path / "site.toml"
     file.write_text(CONFIG + SECOND_VOLUME)
     await manage(state, "config reload")
     file.write_text(CONFIG.partition("[[volumes]]")[0] + SECOND_VOLUME)
@@ -159,7 +161,8 @@ def test_array_does_not_start_on_a_directory_that_was_never_set_up(
 
 @pytest.mark.slow
 async def test_reload_that_takes_a_volume_from_a_host_needs_force(array: ArrayProgram, tmp_path: Path) -> None:
-    state, host = tmp_path / "state", "iqn.2026-11.org.example:host"
+    state = tmp_path / "state"
+    host = "iqn.2026-11.org.example:host"
     session = await array.connect(host)
     await session.execute(0, bytes.fromhex("120183004000"), data_in_length=64)
     (tmp_path / "site.toml").write_text(CONFIG.partition("[[volumes]]")[0] + SECOND_VOLUME)

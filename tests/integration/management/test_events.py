@@ -35,7 +35,8 @@ def has_line(lines: list[str], pattern: str) -> bool:
 
 async def run_commands(berlin: SiteArray, paris: SiteArray) -> None:
     """Run accepted and refused commands, on the admin socket of berlin and over iSCSI at paris."""
-    admin, remote = await connect_admin(berlin.state), await paris.connect(OPERATOR)
+    admin = await connect_admin(berlin.state)
+    remote = await paris.connect(OPERATOR)
     await send_pair_control(admin, 0, PairControlOut(PairOut.CREATE, PairOption.NO_COPY), b"", TIMEOUT_SECONDS)
     await manage(berlin.state, "config reload")
     with pytest.raises(PairCommandFailed):
@@ -46,7 +47,9 @@ async def run_commands(berlin: SiteArray, paris: SiteArray) -> None:
 @pytest.mark.slow
 async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_site(tmp_path: Path) -> None:
     sites = TwoSites(SiteArray, tmp_path, [PairSpec("db"), PairSpec("log")])
-    berlin, paris, user = sites.a, sites.b, re.escape(getpass.getuser())
+    berlin = sites.a
+    paris = sites.b
+    user = re.escape(getpass.getuser())
     for array, name in ((berlin, "berlin"), (paris, "paris")):
         array.config.write_text(array.config.read_text().replace("[array]", f'[array]\nsite = "{name}"'))
     paris.arguments += ("--log-level", "error")

@@ -22,7 +22,8 @@ async def list_advice(site: ManagedSite, prefix: str = "") -> list[str]:
 
 
 async def test_revoked_token_is_refused(tmp_path: Path) -> None:
-    berlin, paris = ManagedSite(tmp_path, "berlin"), ManagedSite(tmp_path, "paris")
+    berlin = ManagedSite(tmp_path, "berlin")
+    paris = ManagedSite(tmp_path, "paris")
     token = berlin.init()
     try:
         await berlin.start()
@@ -38,7 +39,8 @@ async def test_revoked_token_is_refused(tmp_path: Path) -> None:
 
 async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
     async with ManagedSites(tmp_path) as sites:
-        berlin, paris = sites.berlin, sites.paris
+        berlin = sites.berlin
+        paris = sites.paris
         await berlin.manage("volume add", name="db", size="1MiB", mode="active/active")
         secret = (await berlin.manage("host add", name=HOST, volumes=["db"]))["chap"]["secret"]
         await paris.cli("snapshot", "create", "db", "night")
@@ -78,7 +80,9 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
     tmp_path: Path, restored_site: str, current_site: str
 ) -> None:
     async with ManagedSites(tmp_path, has_witness=False) as sites:
-        restored, current, backup = sites[restored_site], sites[current_site], tmp_path / "backup"
+        restored = sites[restored_site]
+        current = sites[current_site]
+        backup = tmp_path / "backup"
         await restored.manage("volume add", name="db", size="1MiB", mode="active/passive")
         await restored.stop()
         shutil.copytree(restored.state, backup)

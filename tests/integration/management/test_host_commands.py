@@ -24,8 +24,10 @@ from target.model.array_report import ArrayReport
 from tests.support.client_tools import run_tool
 from tests.support.management import connect_admin, local_cli, manage
 
-NODE, OTHER = "iqn.1993-08.org.debian:node1", "iqn.1993-08.org.debian:node2"
-TEST_UNIT_READY, RESERVE = bytes(6), b"\x16" + bytes(5)
+NODE = "iqn.1993-08.org.debian:node1"
+OTHER = "iqn.1993-08.org.debian:node2"
+TEST_UNIT_READY = bytes(6)
+RESERVE = b"\x16" + bytes(5)
 Sites = TwoSites[SiteArray]
 
 
@@ -71,7 +73,8 @@ async def list_hosts(array: SiteArray, key: str) -> list[dict[str, Any]]:
 
 
 async def test_life_cycle_of_a_host(sites: Sites) -> None:
-    a, b = sites.a, sites.b
+    a = sites.a
+    b = sites.b
     host = await manage(a.state, "host add", name=NODE, volumes=["db"], near="30096", mutual=True)
     assert await list_hosts(a, "near") == 2 * [{NODE: "array 30096"}]
     with pytest.raises(LoginRefused, match="authentication failure"):
@@ -109,7 +112,8 @@ async def test_life_cycle_of_a_host(sites: Sites) -> None:
 
 
 async def test_set_changes_a_host_at_both_sites_but_creates_none(sites: Sites) -> None:
-    a, b = sites.a, sites.b
+    a = sites.a
+    b = sites.b
     host = await manage(a.state, "host add", name=NODE, volumes=["db"])
     refused = await local_cli(b.state, "host", "set", OTHER, "--volume", "db")
     assert refused.status == 2 and f"there is no host {OTHER}: did you mean {NODE}?" in refused.error
@@ -144,7 +148,8 @@ async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itse
 
 
 async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_nothing(sites: Sites) -> None:
-    a, b = sites.a, sites.b
+    a = sites.a
+    b = sites.b
     session = await b.connect(OTHER)
     refusals: list[tuple[JsonObject, str]] = [
         ({"name": "node1"}, "not an iSCSI name"),
@@ -167,7 +172,9 @@ async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_n
 
 @pytest.mark.slow
 async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(sites: Sites) -> None:
-    a, b, spare = sites.a, sites.b, "iqn.1993-08.org.debian:spare"
+    a = sites.a
+    b = sites.b
+    spare = "iqn.1993-08.org.debian:spare"
     for name in (NODE, OTHER):
         await manage(a.state, "host add", name=name, volumes=["db"])
     await b.kill()

@@ -41,7 +41,9 @@ def expire_tokens(site: ManagedSite) -> None:
 
 
 async def test_token_works_once_and_only_for_its_issuer(sites: ManagedSites, tmp_path: Path) -> None:
-    berlin, paris, rome = sites.berlin, sites.paris, ManagedSite(tmp_path, "rome")
+    berlin = sites.berlin
+    paris = sites.paris
+    rome = ManagedSite(tmp_path, "rome")
     expired = berlin.init(WITNESS)
     expire_tokens(berlin)
     await berlin.start()
@@ -125,7 +127,9 @@ async def test_running_array_with_an_expired_token_joins_with_a_new_one(sites: M
 async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
     sites: ManagedSites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    token, replace_file, allowed = sites.berlin.init(WITNESS), SiteDirectory._replace_file, 0
+    token = sites.berlin.init(WITNESS)
+    replace_file = SiteDirectory._replace_file
+    allowed = 0
     await sites.berlin.start()
     broken = sites.berlin.state / "secrets/.site.json.new"
     broken.mkdir()

@@ -32,7 +32,8 @@ async def bench() -> AsyncIterator[Bench]:
         asyncio.get_running_loop().call_soon(receive, frame)
 
     array = Mock()
-    array.config.serial, array.config.remote_copy.peer_serial = "30095", "30096"
+    array.config.serial = "30095"
+    array.config.remote_copy.peer_serial = "30096"
     array.config.state_dir = None
     array.peer.controls = {}
     array.restores.running = {}
@@ -116,7 +117,10 @@ async def test_lock_of_the_peer_is_a_job_that_can_be_cancelled(bench: Bench, mon
 
 
 async def test_cancellation_waits_until_the_job_has_left_the_lock(bench: Bench) -> None:
-    context, is_changing, may_finish, done = bench.service.new_context("root"), asyncio.Event(), asyncio.Event(), []
+    context = bench.service.new_context("root")
+    is_changing = asyncio.Event()
+    may_finish = asyncio.Event()
+    done = []
 
     async def run(job: Job) -> None:
         with context.jobs.listing(job):

@@ -57,7 +57,8 @@ async def failing_no_command(arrays: Sequence[ArrayUnderTest], luns: Sequence[in
 
 
 async def test_active_active_volume_changes_its_settings_without_a_copy(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     await run(a, "volume add db 4M --active-active --reads lease")
     await run(b, "volume add log 4M --active-active --group shop")
     assert (await b.execute(0, *_REGISTER_KEY_7)).status == ScsiStatus.GOOD
@@ -87,7 +88,8 @@ async def test_active_active_volume_does_not_move_to_a_split_group(arrays: PairO
 
 
 async def test_active_passive_volume_changes_its_settings_only_in_sync(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     await run(a, "volume add db 4M --active-passive")
     epoch = (await a.status(0)).epoch
     async with failing_no_command([a], [0]):
@@ -103,7 +105,8 @@ async def test_active_passive_volume_changes_its_settings_only_in_sync(arrays: P
 @pytest.mark.slow
 async def test_move_of_an_active_active_primary_starts_with_a_planned_swap(arrays: PairOfArrays) -> None:
     """Unlike a handover, the swap holds the commands of the peer's hosts."""
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     for name in ("db", "log"):
         await run(a, f"volume add {name} 4M --active-active --group shop")
     await run(a, f"volume move db --site {(await a.status(0)).serial} --force")

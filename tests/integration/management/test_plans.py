@@ -43,8 +43,10 @@ class Bench:
     """A context, and a command that presents a given plan."""
 
     def __init__(self) -> None:
-        array, self.reloader = Mock(), AsyncMock()
-        array.config.site_name, array.config.state_dir = "london", None
+        array = Mock()
+        self.reloader = AsyncMock()
+        array.config.site_name = "london"
+        array.config.state_dir = None
         self.context = ManagementService(array, self.reloader).new_context("a test")
 
     async def run(

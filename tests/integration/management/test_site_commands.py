@@ -27,15 +27,19 @@ def row(site: ManagedSite, state: str) -> list[str]:
 
 
 async def test_list_shows_both_sites_and_what_is_known_of_a_lost_one(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     assert await list_sites(paris) == [row(paris, "this site"), row(berlin, "connected")]
     await paris.kill()
     assert await list_sites(berlin) == [row(berlin, "this site"), [*row(paris, "not connected")[:3], "-", "-", "-"]]
 
 
 async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
-    before, port, link = await list_sites(berlin), free_port(), f"127.0.0.2:{free_port()}"
+    berlin = sites.berlin
+    paris = sites.paris
+    before = await list_sites(berlin)
+    port = free_port()
+    link = f"127.0.0.2:{free_port()}"
     set_portal = "site", "set", "paris", "--portal", f"127.0.0.1:{port}"
     assert (await paris.cli(*set_portal, "--dry-run")).status == 0
     for arguments, message in (

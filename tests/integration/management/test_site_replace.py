@@ -44,7 +44,9 @@ pytestmark = pytest.mark.slow
 
 HOST = "iqn.2026-11.org.example:node1"
 KEY = 0xA1
-DB, ARCHIVE = 0, 1  # LUNs
+# LUNs
+DB = 0
+ARCHIVE = 1
 
 
 @pytest.fixture
@@ -109,12 +111,14 @@ async def issue_token(survivor: ManagedSite, lost: str) -> str:
 
 @pytest.mark.parametrize(("kept", "lost"), [("berlin", "paris"), ("paris", "berlin")])
 async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSites, kept: str, lost: str) -> None:
-    survivor, old = sites[kept], sites[lost]
+    survivor = sites[kept]
+    old = sites[lost]
     await old.manage("volume add", name="archive", size="1MiB", mode="active/passive")
     await survivor.manage("volume add", name="scratch", size="1MiB")
     session = await log_in(survivor, survivor)
     await reserve(session)
-    before, old_config = await identify(old, survivor), await old.manage("config show")
+    before = await identify(old, survivor)
+    old_config = await old.manage("config show")
     for name, message in ((lost, "is connected"), (kept, "is this site"), ("rome", f"are {kept} and {lost}")):
         with pytest.raises(UserError, match=message):
             await survivor.manage("site replace", name=name)
@@ -173,7 +177,8 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
 
 
 async def test_token_ends_if_the_lost_site_has_returned(sites: ManagedSites) -> None:
-    berlin, old = sites.berlin, sites.paris
+    berlin = sites.berlin
+    old = sites.paris
     await old.stop()
     token = await issue_token(berlin, "paris")
     assert [grant["detail"] for grant in await list_grants(berlin, "token")] == ["replaces paris"]
@@ -206,7 +211,8 @@ async def test_site_is_replaced_while_a_volume_of_the_survivor_is_dead(sites: Ma
 @pytest.mark.parametrize("informant", ["survivor", "witness"])
 async def test_replaced_machine_does_not_serve_its_p_vol(tmp_path: Path, informant: str) -> None:
     async with ManagedSites(tmp_path, has_witness=informant == "witness") as sites:
-        berlin, old = sites.berlin, sites.paris
+        berlin = sites.berlin
+        old = sites.paris
         await old.manage("volume add", name="db", size="1MiB", mode="active/passive")
         await old.stop()
         await berlin.cli("pair", "takeover", "db", "--force")
@@ -222,7 +228,8 @@ async def test_replaced_machine_does_not_serve_its_p_vol(tmp_path: Path, informa
 
 async def test_replica_that_is_offline_when_its_machine_learns_of_the_replacement_stays_unused(tmp_path: Path) -> None:
     async with ManagedSites(tmp_path, has_witness=False) as sites:
-        berlin, old = sites.berlin, sites.paris
+        berlin = sites.berlin
+        old = sites.paris
         await old.manage("volume add", name="db", size="1MiB", mode="active/passive")
         await old.stop()
         await berlin.cli("pair", "takeover", "db", "--force")
@@ -257,7 +264,8 @@ async def test_join_in_the_old_directory_says_that_nothing_was_replaced(sites: M
 
 
 async def test_site_that_has_lost_only_its_metadata_needs_no_token(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     await paris.kill()
     for file in paris.state.glob("metadata.sqlite*"):
         file.unlink()
@@ -274,7 +282,8 @@ async def test_site_that_has_lost_only_its_metadata_needs_no_token(sites: Manage
 async def test_removed_site_is_locked_out_and_another_can_join(
     sites: ManagedSites, kept: str, removed: str, is_lost: bool
 ) -> None:
-    survivor, old = sites[kept], sites[removed]
+    survivor = sites[kept]
+    old = sites[removed]
     await survivor.manage("site rekey link")
     session = await log_in(survivor, survivor)
     if is_lost:
@@ -293,7 +302,8 @@ async def test_removed_site_is_locked_out_and_another_can_join(
     else:
         await old.manage("site remove", name=kept, force=True)
         assert (await old.manage("health"))["level"] == "healthy"
-    new, token = sites.new_machine(removed), commands.issue_token(survivor.state)["token"]
+    new = sites.new_machine(removed)
+    token = commands.issue_token(survivor.state)["token"]
     await new.join(token)
     await new.start()
     await new.until_linked()
@@ -322,9 +332,11 @@ async def replace_site(survivor: ManagedSite, new: ManagedSite, steps: asyncio.Q
 
 
 async def test_replacement_is_completed_by_repeating_it_after_sigkill(sites: ManagedSites) -> None:
-    seed, rounds = random.randrange(1 << 32), int(os.environ.get("PAIRVOL_KILL_ROUNDS", "2"))
+    seed = random.randrange(1 << 32)
+    rounds = int(os.environ.get("PAIRVOL_KILL_ROUNDS", "2"))
     print(f"seed {seed}")
-    chance, data = random.Random(seed), os.urandom(1 << 20)
+    chance = random.Random(seed)
+    data = os.urandom(1 << 20)
     session = await log_in(sites.berlin, sites.berlin)
     await reserve(session)
     assert (await execute(session, write_cdb(0, len(data) // 512), data)).status == 0
@@ -335,7 +347,9 @@ async def test_replacement_is_completed_by_repeating_it_after_sigkill(sites: Man
         step, longest = chance.choice([("site replace", 0.02), ("join", 0.15), ("join", 0.15), *[("rebuild", 1.5)] * 3])
         await sites[lost].kill()
         await until_state(sites[kept], DB, PairState.PSUE)
-        survivor, new, steps = sites[kept], sites.new_machine(lost), asyncio.Queue[str]()
+        survivor = sites[kept]
+        new = sites.new_machine(lost)
+        steps = asyncio.Queue[str]()
         attempt = asyncio.create_task(replace_site(survivor, new, steps))
         async with asyncio.timeout(TIMEOUT_SECONDS):
             while await steps.get() != step:
@@ -374,7 +388,9 @@ async def test_hand_written_site_is_replaced_once_its_successor_runs(tmp_path: P
 async def test_host_from_before_a_restore_is_stale_at_a_site_that_has_forgotten_it(
     sites: ManagedSites, has_backup: bool
 ) -> None:
-    berlin, paris, backup = sites.berlin, sites.paris, sites.directory / "backup"
+    berlin = sites.berlin
+    paris = sites.paris
+    backup = sites.directory / "backup"
     if has_backup:
         await paris.stop()
         shutil.copytree(paris.state, backup, ignore=shutil.ignore_patterns("*.sock"))

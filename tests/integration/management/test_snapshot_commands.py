@@ -72,7 +72,8 @@ def contents(site: ManagedSite, name: str) -> bytes:
 
 async def start_paused_restore(site: ManagedSite, snapshot: str) -> asyncio.Task[object]:
     (site.state / "pause").touch()
-    count, task = site.log.count(pausing_array.PAUSED), asyncio.create_task(restore(site, snapshot))
+    count = site.log.count(pausing_array.PAUSED)
+    task = asyncio.create_task(restore(site, snapshot))
     await wait_until(lambda: site.log.count(pausing_array.PAUSED) > count or task.done(), within=60, what="the pause")
     assert not task.done(), task.result()
     return task
@@ -101,7 +102,8 @@ async def until_protected(sites: ManagedSites) -> None:
 
 
 async def test_restore_of_a_active_active_group_survives_a_kill_and_admits_no_write(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     await add_group(sites, "active/active")
     created = await berlin.cli("snapshot", "create", "shop", "one", "--site", "paris")
     assert created.output == "snapshot one of shop created at paris: db, logs\n"
@@ -161,12 +163,14 @@ async def test_restore_prints_the_commands_for_hosts_only_if_the_wwids_change(si
 
 
 async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never_served(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     await add_group(sites, "active/passive")
     await paris.manage("snapshot create", name="shop", snapshot="one")
     await fill(berlin, b"b")
     await berlin.manage("snapshot create", name="shop", snapshot="two")
-    wwids, options = await list_wwids(berlin), ("--force", "--keep-wwid", "--json")
+    wwids = await list_wwids(berlin)
+    options = ("--force", "--keep-wwid", "--json")
     result = json.loads((await paris.cli("snapshot", "restore", "shop", "one", *options)).output)
     assert list(result["wwids"].values()) == await list_wwids(berlin) == wwids
     assert (result["pairs"], result["notes"]) == ({"db": "in sync", "logs": "in sync"}, [])
@@ -211,7 +215,8 @@ async def test_command_suggested_by_the_peer_names_its_site(sites: ManagedSites)
 
 
 async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None:
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     await add_group(sites, "active/passive")
     await berlin.manage("snapshot create", name="shop", snapshot="one")
     for verb, arguments, expected in (

@@ -69,7 +69,9 @@ async def test_restore_counts_the_copies_for_a_newer_snapshot(site: Context, mon
 async def test_deletion_moves_data_to_the_older_snapshot_within_the_reserve(
     site: Context, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    volume, store, used = site.array.volumes["db"], SideFile.store, []
+    volume = site.array.volumes["db"]
+    store = SideFile.store
+    used = []
 
     async def store_and_measure(file: SideFile, regions: Any) -> None:
         await store(file, regions)

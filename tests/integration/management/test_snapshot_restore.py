@@ -48,7 +48,8 @@ class Pause:
     """Holds each restore after its writes, until ``is_held`` is cleared. ``error`` makes them fail instead."""
 
     def __init__(self) -> None:
-        self.is_held, self.reached = True, threading.Event()
+        self.is_held = True
+        self.reached = threading.Event()
         self.error: Exception | None = None
 
 
@@ -78,7 +79,8 @@ def iscsi_array() -> Iterator[IscsiArray]:
 
 @pytest.fixture
 def pause(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pause]:
-    pause, write = Pause(), write_back._write_sparse
+    pause = Pause()
+    write = write_back._write_sparse
 
     async def write_and_pause(base: Volume, offset_bytes: int, data: Buffer) -> None:
         await write(base, offset_bytes, data)
@@ -135,7 +137,8 @@ def request(site: Site, verb: PairVerb, *, force: bool = False) -> None:
 def test_unpaired_volume_is_not_ready_until_a_failed_restore_is_repeated(iscsi_array: IscsiArray, pause: Pause) -> None:
     name = iscsi_array.array.config.volumes[0].name
     take_snapshot(iscsi_array, name)
-    pause.is_held, pause.error = False, SpaceExhausted("disk full")
+    pause.error = SpaceExhausted("disk full")
+    pause.is_held = False
     with pytest.raises(UserError, match=f"disk full; the volumes stay not ready.*snapshot restore {name} one"):
         restore(iscsi_array, name)
     assert read(iscsi_array) is None
@@ -161,7 +164,8 @@ def test_sanitize_excludes_a_snapshot_and_a_restore(iscsi_array: IscsiArray, mon
 def test_restore_without_the_peer_is_resynced_only_after_its_end(
     active_active_pair: ActiveActivePair, pause: Pause, tmp_path: Path
 ) -> None:
-    a, b = active_active_pair.a, active_active_pair.b
+    a = active_active_pair.a
+    b = active_active_pair.b
     take_snapshot(a)
     b.kill()
     active_active_pair.wait_for_failover()
@@ -182,7 +186,8 @@ def test_restore_without_the_peer_is_resynced_only_after_its_end(
 def test_forced_takeover_during_a_crashed_restore_needs_an_operator(
     active_active_pair: ActiveActivePair, pause: Pause, tmp_path: Path
 ) -> None:
-    a, b = active_active_pair.a, active_active_pair.b
+    a = active_active_pair.a
+    b = active_active_pair.b
     take_snapshot(a)
     start(a)
     assert pause.reached.wait(30)
@@ -217,7 +222,8 @@ def test_host_that_logs_in_late_cancels_the_restore_and_the_pair_resyncs(array_p
 def test_split_pair_is_restored_at_its_p_vol_and_resyncs_when_the_link_returns(
     array_pair: ArrayPair, tmp_path: Path
 ) -> None:
-    a, b = array_pair.a, array_pair.b
+    a = array_pair.a
+    b = array_pair.b
     b.thread.run(create_snapshot(b.array, "data", "one"))
     take_snapshot(a, lun=1)
     request(a, PairVerb.SPLIT)
@@ -231,7 +237,8 @@ def test_split_pair_is_restored_at_its_p_vol_and_resyncs_when_the_link_returns(
 
 
 def test_target_of_a_resync_has_no_snapshot_and_keeps_its_image(array_pair: ArrayPair) -> None:
-    a, b = array_pair.a, array_pair.b
+    a = array_pair.a
+    b = array_pair.b
     request(a, PairVerb.SPLIT)
     with a.device(1) as device:
         for lba in range(0, 32768, 2048):
@@ -266,7 +273,8 @@ def test_damaged_snapshot_is_not_restored_and_the_volume_is_unaffected(array_pai
 @pytest.fixture
 def check_pause(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pause]:
     """Holds each restore while it checks its snapshot, which takes as long as reading the side files."""
-    pause, check = Pause(), SnapshotChain.check_restore
+    pause = Pause()
+    check = SnapshotChain.check_restore
 
     async def pause_and_check(chain: SnapshotChain, number: int) -> None:
         pause.reached.set()
@@ -281,7 +289,8 @@ def check_pause(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pause]:
 def test_takeover_by_the_peer_during_the_check_cancels_the_restore(
     active_active_pair: ActiveActivePair, check_pause: Pause, tmp_path: Path
 ) -> None:
-    a, b = active_active_pair.a, active_active_pair.b
+    a = active_active_pair.a
+    b = active_active_pair.b
     take_snapshot(a)
     running = start(a)
     assert check_pause.reached.wait(30)
@@ -352,7 +361,8 @@ async def test_lu_stays_not_ready_while_the_state_restoring_may_be_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path) as array:
-        number, save = await snapshot_and_overwrite(array), array.metadata.save_snapshots
+        number = await snapshot_and_overwrite(array)
+        save = array.metadata.save_snapshots
         errors = [MediumFailure("flush failed"), MediumFailure("write failed")]
 
         async def save_badly(changed: list[SnapshotRecord], removed: list[SnapshotRecord]) -> None:
@@ -380,7 +390,8 @@ async def test_half_restored_volume_is_busy_before_a_reload_starts_its_pair(tmp_
 
 async def test_encrypted_volume_is_restored_with_its_holes(tmp_path: Path) -> None:
     async with running(tmp_path, f"{FILE}encrypted = true\n") as array:
-        number, volume = await snapshot_and_overwrite(array), array.units[0].volume
+        number = await snapshot_and_overwrite(array)
+        volume = array.units[0].volume
         await volume.write(REGION_BYTES, OLD)
         await array.restores.start(array.snapshots.list_records(number=number)).wait()
         assert await volume.read(0, 2 * REGION_BYTES) == OLD.ljust(2 * REGION_BYTES, b"\0")
@@ -393,9 +404,12 @@ def get_wwid(array: IscsiArray, lun: int = 0) -> str:
 def test_host_at_the_unreachable_peer_never_continues_on_restored_data(
     active_active_pair: ActiveActivePair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b, old = active_active_pair.a, active_active_pair.b, get_wwid(active_active_pair.a)
+    a = active_active_pair.a
+    b = active_active_pair.b
+    old = get_wwid(active_active_pair.a)
     take_snapshot(a)
-    host, write = b.device(host="unseen"), "2a000000000000000100"
+    host = b.device(host="unseen")
+    write = "2a000000000000000100"
     assert host.send(write, write=b"b" * 512).is_good
     request(a, PairVerb.SPLIT)
     active_active_pair.link.cut()
@@ -417,7 +431,8 @@ def test_host_at_the_unreachable_peer_never_continues_on_restored_data(
 
 
 def test_deleted_pair_that_is_created_again_has_the_wwid_of_the_restored_data(array_pair: ArrayPair) -> None:
-    a, b = array_pair.a, array_pair.b
+    a = array_pair.a
+    b = array_pair.b
     request(b, PairVerb.SPLIT)
     request(b, PairVerb.SWAP_RESYNC)  # so that the other array, as the leader in SMPL, must learn the WWID
     array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the swap")
@@ -425,7 +440,8 @@ def test_deleted_pair_that_is_created_again_has_the_wwid_of_the_restored_data(ar
     old = get_wwid(b, 1)
     take_snapshot(b, lun=1)
     restore(b)
-    new, replica = get_wwid(b, 1), a.pairs[1].replica
+    new = get_wwid(b, 1)
+    replica = a.pairs[1].replica
     array_pair.wait_until(lambda: replica.volume_ids[b.pairs[1].serial] == b.pairs[1].replica.wwid, what="the peer")
     array_pair.wait_until(lambda: replica.record.committed == b.pairs[1].replica.record.committed, what="the epoch")
     request(b, PairVerb.CREATE)
@@ -435,9 +451,12 @@ def test_deleted_pair_that_is_created_again_has_the_wwid_of_the_restored_data(ar
 def test_restore_that_is_stuck_on_a_full_disk_is_aborted_in_favour_of_the_peer(
     active_active_pair: ActiveActivePair, pause: Pause, tmp_path: Path
 ) -> None:
-    a, b, old = active_active_pair.a, active_active_pair.b, get_wwid(active_active_pair.a)
+    a = active_active_pair.a
+    b = active_active_pair.b
+    old = get_wwid(active_active_pair.a)
     take_snapshot(a)
-    pause.is_held, pause.error = False, SpaceExhausted("disk full")
+    pause.error = SpaceExhausted("disk full")
+    pause.is_held = False
     with pytest.raises(UserError, match="the volumes stay not ready"):
         restore(a)
     a.thread.run(a.array.restores.abort(1))
@@ -454,7 +473,9 @@ def test_restore_that_is_stuck_on_a_full_disk_is_aborted_in_favour_of_the_peer(
 def test_abort_in_favour_of_a_stale_peer_gives_a_new_wwid(
     array_pair: ArrayPair, pause: Pause, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
-    a, b, pause.is_held = array_pair.a, array_pair.b, False
+    a = array_pair.a
+    b = array_pair.b
+    pause.is_held = False
     take_snapshot(a, lun=1)
     known = {get_wwid(a, 1)}
     request(a, PairVerb.SPLIT)
@@ -495,9 +516,11 @@ def test_running_restore_stops_for_an_abort(array_pair: ArrayPair, pause: Pause,
 async def test_unfinished_restore_continues_after_a_crash_but_not_from_a_backup_of_the_state(
     tmp_path: Path, pause: Pause, is_backup: bool
 ) -> None:
-    pause.is_held, pause.error = False, SpaceExhausted("disk full")
+    pause.error = SpaceExhausted("disk full")
+    pause.is_held = False
     async with running(tmp_path) as array:
-        old, records = array.units[0].identity, array.snapshots.list_records(number=await snapshot_and_overwrite(array))
+        old = array.units[0].identity
+        records = array.snapshots.list_records(number=await snapshot_and_overwrite(array))
         with pytest.raises(UserError, match="disk full"):
             await array.restores.start(records).wait()
         shutil.copytree(tmp_path / "state", tmp_path / "backup", ignore=shutil.ignore_patterns("*.sock"))
@@ -547,7 +570,8 @@ def test_health_reports_no_service_at_the_s_vol_during_the_restore_of_a_active_a
     active_active_pair: ActiveActivePair, pause: Pause
 ) -> None:
     take_snapshot(active_active_pair.a)
-    running_restore, peer = start(active_active_pair.a), active_active_pair.b
+    running_restore = start(active_active_pair.a)
+    peer = active_active_pair.b
     assert pause.reached.wait(60) and read(peer) is None
     peer.thread.run(wait_until(lambda: peer.array.health().level is Level.NO_SERVICE))
     pause.is_held = False

@@ -63,13 +63,15 @@ async def register(array: ArrayUnderTest, lun: int, old: int, new: int) -> None:
 
 @pytest.mark.slow
 async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     added = await local_cli(b.state, "volume", "add", "db", "4M", "--active-active", "--group", "shop")
     assert added.status == 0 and re.search(r"LUN +0\n +WWID +36[0-9a-f]{31}\n", added.output), added
     assert all(f"iscsi://127.0.0.1:{each.port}/{each.iqn}/0\n" in added.output for each in (a, b))
     await until_protected(0, arrays.a, arrays.b)
     await register(a, 0, 0, 7)
-    before, reservations = await a.status(0), await equal_tables(arrays)
+    before = await a.status(0)
+    reservations = await equal_tables(arrays)
 
     result = await add(a, "log", **SHOP)
     assert (result["lun"], result["state"], result["is_changed"]) == (1, "in sync", True)
@@ -107,7 +109,8 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
 async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothing(
     arrays: PairOfArrays, tmp_path: Path
 ) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     await add(a, "db", **SHOP)
     local = await add(b, "old")
     assert local["lun"] == 1 and "old" not in await list_volumes(a)
@@ -205,14 +208,17 @@ async def test_hand_written_pair_is_handed_over_with_its_data_and_its_wwid(tmp_p
 
 @pytest.mark.slow
 async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     await add(a, "db", **SHOP)
     started = time.monotonic()
     await add(a, "timed", **SHOP)
-    duration, draw = time.monotonic() - started, random.Random()
+    duration = time.monotonic() - started
+    draw = random.Random()
 
     async def interrupt(command: Coroutine[Any, Any, JsonObject], victim: ArrayUnderTest) -> None:
-        running, delay = asyncio.create_task(command), draw.uniform(0, duration)
+        running = asyncio.create_task(command)
+        delay = draw.uniform(0, duration)
         await asyncio.sleep(delay)
         await victim.kill()
         with suppress(UserError, SessionError, OSError):
@@ -233,17 +239,21 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArr
         await remove(draw.choice((a, b)), name, erase=True, force=True)
         assert name not in await list_volumes(a) | await list_volumes(b)
         assert not any(file.stat().st_size for each in (a, b) for file in each.state.glob(f"{name}.img"))
-    at_a, at_b = await list_volumes(a), await list_volumes(b)
+    at_a = await list_volumes(a)
+    at_b = await list_volumes(b)
     assert all((each["lun"], each["wwid"]) == (at_b[name]["lun"], at_b[name]["wwid"]) for name, each in at_a.items())
     assert "internal error" not in a.log + b.log
 
 
 @pytest.mark.slow
 async def test_concurrent_adds_from_both_sites_do_not_stall_another_volume(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     await add(a, "db", **SHOP)
     await until_protected(0, arrays.a, arrays.b)
-    epoch, waits, started = (await a.status(0)).epoch, [0.0], time.monotonic()
+    epoch = (await a.status(0)).epoch
+    waits = [0.0]
+    started = time.monotonic()
     adding = asyncio.gather(*(add((a, b)[number % 2], f"v{number}", **SHOP) for number in range(CONCURRENT_ADDS)))
 
     async def keep_writing(array: ArrayUnderTest) -> None:

@@ -35,7 +35,8 @@ from tests.support.pair_reload import write
 pytestmark = pytest.mark.slow
 
 KILLS = int(os.environ.get("PAIRVOL_GROW_KILLS", "2"))
-MIB, TIB = 1 << 20, 1 << 40
+MIB = 1 << 20
+TIB = 1 << 40
 DATA = b"d" * BLOCK
 READ_CAPACITY_16 = bytes.fromhex("9e10 0000000000000000 00000020 0000")
 
@@ -60,7 +61,8 @@ async def capacity(array: ArrayUnderTest, lun: int = 0) -> int:
 
 
 async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     record = SiteFiles(a.state).load_record()
     for name, size, message in (
         ("db", "2M", r"has 4MiB at .*, and cannot shrink to 2MiB"),
@@ -90,10 +92,13 @@ async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: 
 async def test_survivor_grows_alone_and_keeps_serving_until_the_returning_site_has_the_space(
     attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    device, image, last = attach_loop(), tmp_path / "disk.img", 12 * MIB // BLOCK - 1
+    device = attach_loop()
+    image = tmp_path / "disk.img"
+    last = 12 * MIB // BLOCK - 1
     pair = PairSpec("db", str(LOOP_BYTES), backends={"b": {"file": device}})
     async with PairOfManagedVolumes(tmp_path, pair) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await arrays.cut()
         with pytest.raises(UserError, match="does not serve volume db alone, so nothing was changed"):
             await grow(b, "db", "12M")
@@ -123,10 +128,12 @@ async def test_survivor_grows_alone_and_keeps_serving_until_the_returning_site_h
 async def test_pair_follows_its_enlarged_device_and_discards_old_content_of_the_s_vol(
     attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    device, image = attach_loop(), tmp_path / "disk.img"
+    device = attach_loop()
+    image = tmp_path / "disk.img"
     pair = PairSpec("db", str(LOOP_BYTES), backends={"b": {"file": device}})
     async with PairOfManagedVolumes(tmp_path, pair) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         with pytest.raises(UserError, match=rf"{device} at .* has only 8MiB; enlarge it to 12MiB"):
             await grow(a, "db", "12M")
         assert len(a.file("db")) == LOOP_BYTES
@@ -138,12 +145,17 @@ async def test_pair_follows_its_enlarged_device_and_discards_old_content_of_the_
 
 
 async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArrays) -> None:
-    sites, draw, started = (arrays.a, arrays.b), random.Random(), time.monotonic()
+    sites = (arrays.a, arrays.b)
+    draw = random.Random()
+    started = time.monotonic()
     await grow(arrays.a, "db", "5M")
     duration = time.monotonic() - started
     for number in range(KILLS):
-        old, new, victim = (5 + number) * MIB, (6 + number) * MIB, sites[number % 2]
-        running, delay = asyncio.create_task(grow(draw.choice(sites), "db", str(new))), draw.uniform(0, duration)
+        old = (5 + number) * MIB
+        new = (6 + number) * MIB
+        victim = sites[number % 2]
+        running = asyncio.create_task(grow(draw.choice(sites), "db", str(new)))
+        delay = draw.uniform(0, duration)
         await asyncio.sleep(delay)
         await victim.kill()
         with suppress(UserError, SessionError, OSError):
@@ -160,11 +172,14 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArr
 
 
 async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
 
     async def measure(what: str, work: Coroutine[Any, Any, object]) -> None:
         """Run ``work`` while hosts at both sites write to db. Copying the holes would take half an hour."""
-        running, waits, started = asyncio.create_task(work), [0.0], time.monotonic()
+        running = asyncio.create_task(work)
+        waits = [0.0]
+        started = time.monotonic()
 
         async def keep_writing(array: ArrayUnderTest) -> None:
             while not running.done():
@@ -187,7 +202,8 @@ async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(a
 
 async def test_pair_in_split_brain_is_not_grown(tmp_path: Path) -> None:
     async with PairOfManagedVolumes(tmp_path, PairSpec("db")) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await arrays.cut()
         await write(a, 0, 0, DATA)
         await local_cli(b.state, "pair", "takeover", "db", "--force")

@@ -40,7 +40,9 @@ class Site:
     """An array whose hand-written file is ``text``."""
 
     def __init__(self, state: Path) -> None:
-        self.state, self.text, self._running = state, CONFIG.format(state=state), AsyncExitStack()
+        self.state = state
+        self.text = CONFIG.format(state=state)
+        self._running = AsyncExitStack()
 
     def _read_file(self) -> Document:
         return tomllib.loads(self.text)
@@ -112,7 +114,8 @@ async def test_file_of_a_volume_that_has_left_the_list_can_be_added_again(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reconciler removes volumes without the command lock, and the list changes before its reload has ended."""
-    has_removed, may_end = asyncio.Event(), asyncio.Event()
+    has_removed = asyncio.Event()
+    may_end = asyncio.Event()
 
     async def pause() -> None:
         has_removed.set()
@@ -247,7 +250,8 @@ async def test_hosts_are_locked_out_and_cannot_change_while_the_catalog_is_missi
 
 
 async def test_offline_volume_lends_its_wwid_to_no_other(site: Site) -> None:
-    file, copy = site.state / "db.img", site.state / "copy.img"
+    file = site.state / "db.img"
+    copy = site.state / "copy.img"
     wwid = site.array.units[1].identity.linux_wwid
     await site.stop()
     shutil.copy2(file, copy)
@@ -295,7 +299,8 @@ async def test_full_provisioning_needs_space_for_holes_and_leaves_the_reserve_of
 async def test_new_volume_avoids_the_lun_of_an_ended_export_that_a_host_remembers(site: Site) -> None:
     await site.run("snapshot create", name="db", snapshot="nightly")
     (export,) = (await site.run("snapshot export", name="db", snapshot="nightly", host=HOST))["luns"]
-    server, nexus = site.array.server, ITNexus(HOST, bytes(6))
+    server = site.array.server
+    nexus = ITNexus(HOST, bytes(6))
     server.nexus_established(nexus)
     server.lun_identities.record_use(nexus, server.logical_units[export["lun"]])
     await site.run("snapshot unexport", name="db", snapshot="nightly")

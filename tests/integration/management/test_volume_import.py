@@ -97,7 +97,9 @@ async def test_bad_input_gets_a_fix_and_leaves_nothing(site: ManagedSite, make_i
 async def test_missing_qemu_img_is_explained_and_an_unfinished_import_leaves_nothing(
     tmp_path: Path, make_image: MakeImage, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    image, real, wrapper = make_image("db.qcow2"), require_tool("qemu-img"), tmp_path / "qemu-img"
+    image = make_image("db.qcow2")
+    real = require_tool("qemu-img")
+    wrapper = tmp_path / "qemu-img"
     monkeypatch.setenv("PATH", str(tmp_path))
     (site := ManagedSite(tmp_path, "rome")).init()
 

@@ -40,7 +40,8 @@ async def list_usage(array: ArrayUnderTest) -> dict[str, int | None]:
 
 @pytest.mark.slow
 async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOfArrays, tmp_path: Path) -> None:
-    a, image = arrays.a, tmp_path / "install.iso"
+    a = arrays.a
+    image = tmp_path / "install.iso"
     image.write_bytes(DATA.ljust(MIB, b"x"))
     assert (await add(a, "cd", file=str(image), write_protected=True))["size"] == "1MiB"
     added = await local_cli(a.state, "volume", "add", "thin", "1.5Mi", "--physical=4K", "--json")
@@ -69,7 +70,9 @@ async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOf
 
 @pytest.mark.slow
 async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays: PairOfArrays, tmp_path: Path) -> None:
-    a, b, image = arrays.a, arrays.b, tmp_path / "old.img"
+    a = arrays.a
+    b = arrays.b
+    image = tmp_path / "old.img"
     uuid = "0f8fad5b-d9cb-469f-a165-70867728950e"
     name, group, snapshot = (f"{kind}-{uuid}".ljust(MAX_NAME_LENGTH, "x") for kind in ("pvc", "group", "snapshot"))
     image.write_bytes(DATA.ljust(3 * MIB, b"\0"))

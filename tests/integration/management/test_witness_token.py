@@ -60,7 +60,8 @@ async def until_protected(site: ManagedSite, expected: bool = True) -> None:
 
 
 async def test_serve_prints_the_next_command_and_keeps_its_token_across_restarts(tmp_path: Path) -> None:
-    state, tokens = tmp_path / "state", set()
+    state = tmp_path / "state"
+    tokens = set()
     for options, number in ((["--address=127.0.0.1", f"--port={free_port()}"], signal.SIGINT), ([], signal.SIGTERM)):
         command = [*PAIRVOL, "witness", "serve", f"--state-dir={state}", *options]
         process = await ChildProcess.start("witness", command, tmp_path)
@@ -110,7 +111,9 @@ async def test_clients_that_stall_in_the_tls_handshake_are_evicted_quietly(
 
 
 async def test_serve_names_the_fix_for_bad_input(witness: SecureWitnessProcess, tmp_path: Path) -> None:
-    token, new, used = witness.token, f"witness serve --state-dir {tmp_path}/new", f"--state-dir {witness.state}"
+    token = witness.token
+    new = f"witness serve --state-dir {tmp_path}/new"
+    used = f"--state-dir {witness.state}"
     ManagedSite(tmp_path, "array").init()
     shutil.copytree(witness.state / "secrets", tmp_path / "damaged/secrets")
     identity = tmp_path / "damaged/secrets/identity.pem"
@@ -147,7 +150,8 @@ async def test_second_insecure_witness_on_a_directory_is_refused(tmp_path: Path)
 
 
 async def test_init_names_the_cause_if_it_cannot_use_the_witness(witness: SecureWitnessProcess, tmp_path: Path) -> None:
-    token, init = WitnessToken.decode(witness.token), f"init berlin --address 127.0.0.1 --state-dir {tmp_path}/berlin"
+    token = WitnessToken.decode(witness.token)
+    init = f"init berlin --address 127.0.0.1 --state-dir {tmp_path}/berlin"
     (tmp_path / "plain").mkdir()
     async with WitnessProcess(tmp_path / "plain") as plain:
         for value, message in {
@@ -171,7 +175,8 @@ async def test_sites_follow_a_rotation_and_a_lost_state_directory_and_then_fail_
     witness: SecureWitnessProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sites = ManagedSites(tmp_path, has_witness=False)
-    berlin, paris = sites.berlin, sites.paris
+    berlin = sites.berlin
+    paris = sites.paris
     monkeypatch.setenv("PAIRVOL_STATE_DIR", str(paris.state))
     try:
         berlin.settings = (await berlin.pairvol("init", "--json", "--witness", witness.token)).json()

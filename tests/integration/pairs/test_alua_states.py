@@ -14,8 +14,12 @@ from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
 
 REPORT = bytes.fromhex("a30a00000000000010000000")
 TEST_UNIT_READY = bytes(6)
-WRITE_PROTECTED, PORT_IN_STANDBY, PORT_UNAVAILABLE = (7, 0x2700), (2, 0x040B), (2, 0x040C)
-OPTIMIZED, NON_OPTIMIZED, STANDBY = AccessState(0), AccessState(1), AccessState(2)
+WRITE_PROTECTED = (7, 0x2700)
+PORT_IN_STANDBY = (2, 0x040B)
+PORT_UNAVAILABLE = (2, 0x040C)
+OPTIMIZED = AccessState(0)
+NON_OPTIMIZED = AccessState(1)
+STANDBY = AccessState(2)
 
 
 async def reported(array: ArrayUnderTest) -> dict[int, AccessState]:

@@ -243,7 +243,8 @@ async def test_forced_delete_of_a_group_with_one_split_brain_reports_each_pair(t
     """Each pair is deleted as it would be outside a group."""
     pairs = [PairSpec(name, fence="data", group="g") for name in ("data0", "data1")]
     async with pair_of_arrays(tmp_path, *pairs) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await arrays.create(0)
         await arrays.create(1)
         await arrays.cut()

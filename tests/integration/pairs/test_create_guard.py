@@ -15,7 +15,8 @@ RECORD = b"precious".ljust(BLOCK, b".")
 @pytest.mark.slow
 async def test_create_refuses_a_target_with_data_or_hosts(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("log", group="db"), PairSpec("data", group="db")) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
 
         async def refusal(port: int, *arguments: str) -> str:
             status, _, error = await cli(port, "cci", "paircreate", *arguments)

@@ -19,7 +19,8 @@ from storage_model.protocol.pair_cdb import PairOut
 from target.faults.proxy import CutMode
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays
 
-RESYNC, SWAP = PairOut.RESYNC, PairOut.SWAP_RESYNC
+RESYNC = PairOut.RESYNC
+SWAP = PairOut.SWAP_RESYNC
 NORMAL = None
 FIGURE_4 = [
     # local role, state, command, result: NORMAL, or sense key and ASC/ASCQ

@@ -82,7 +82,8 @@ async def test_host_without_failover_is_reported_after_a_delay(tmp_path: Path, m
 
         await paris.server.nexus_lost(NODE)
         rule = AccessRule(NODE.initiator_name, mask=LunMask(frozenset({0})))
-        berlin.portal.access.rules, paris.portal.access.rules = (rule,), (replace(rule, mask=LunMask(frozenset())),)
+        paris.portal.access.rules = (replace(rule, mask=LunMask(frozenset())),)
+        berlin.portal.access.rules = (rule,)
         await wait_until(lambda: b'"access":[' not in get_peer_facts(berlin), what="the report of the change")
         await until_findings(berlin)
         monkeypatch.setattr(health, "ACCESS_CHANGE_SECONDS", 0.0)

@@ -68,7 +68,9 @@ async def test_command_gets_task_set_full_while_a_reload_adds_the_pair(
     array: Array, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new pair starts without reservations, so a registration accepted during the reload would be lost."""
-    growing, resume, grow = asyncio.Event(), asyncio.Event(), FileVolume.grow
+    growing = asyncio.Event()
+    resume = asyncio.Event()
+    grow = FileVolume.grow
 
     async def slowly(volume: FileVolume, size_bytes: int) -> None:
         growing.set()
@@ -112,7 +114,8 @@ async def test_pair_is_added_only_after_in_flight_writes_complete(
     array: Array, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those writes bypass the pair, so their data would be missing from the S-VOL."""
-    ended, write = asyncio.Event(), FileVolume.write
+    ended = asyncio.Event()
+    write = FileVolume.write
 
     async def slowly(volume: FileVolume, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await ended.wait()
@@ -177,7 +180,8 @@ async def next_payload(client: aiomqtt.Client) -> bytes:
 
 async def test_adding_a_pair_changes_neither_the_commands_nor_the_limits(array: Array, tmp_path: Path) -> None:
     """Linux reads the atomic write limits only once, so its atomic writes would fail if they were withdrawn."""
-    server, unit = array.server, array.units[0]
+    server = array.server
+    unit = array.units[0]
     unit.unit_attentions.take(NEXUS)
     pages = [f"1201{page}100000" for page in ("00", "80", "83", "86", "8f", "b0", "b1", "b2")]
 

@@ -29,7 +29,8 @@ def secured(site: str, directory: Path, port: int, section: str) -> ArrayUnderTe
 
 @pytest.mark.slow
 async def test_pair_mirrors_over_a_secured_link(tmp_path: Path) -> None:
-    authority, port = Authority(tmp_path), free_port()
+    authority = Authority(tmp_path)
+    port = free_port()
     sections = {site: authority.issue(site, SERIALS[site]).toml() for site in "ab"}
     a, b = (secured(site, tmp_path, port, sections[site]) for site in "ab")
     try:
@@ -53,7 +54,8 @@ async def test_pair_mirrors_over_a_secured_link(tmp_path: Path) -> None:
 
 
 async def test_certificate_mismatch_is_reported_by_both_arrays(tmp_path: Path) -> None:
-    authority, port = Authority(tmp_path), free_port()
+    authority = Authority(tmp_path)
+    port = free_port()
     a = secured("a", tmp_path, port, authority.issue("a", "30094").toml())
     a.config.write_text(a.config.read_text().replace(f'serial = "{SERIALS["a"]}"', 'serial = "30094"'))
     b = secured("b", tmp_path, port, authority.issue("b", SERIALS["b"]).toml())

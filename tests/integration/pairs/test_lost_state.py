@@ -75,7 +75,8 @@ async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: P
 @pytest.mark.slow
 async def test_superseded_survivor_needs_incomplete_and_does_not_retire_the_peer_without_it(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await arrays.create()
         await arrays.cut()
         await a.write(0, 7, bytes(BLOCK))

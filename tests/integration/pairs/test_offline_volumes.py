@@ -28,7 +28,8 @@ async def describe(array: ArrayUnderTest, lun: int) -> tuple[bytes, ...]:
 async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replacements(tmp_path: Path) -> None:
     specs = PairSpec("lost"), PairSpec("plain", is_paired=False), PairSpec("kept")
     async with pair_of_arrays(tmp_path, *specs) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         for lun in (0, 2):
             await arrays.create(lun)
         await a.write(0, 7, RECORD)
@@ -65,7 +66,9 @@ async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replace
 async def test_whole_group_is_offline_until_a_reload_finds_it_usable(tmp_path: Path, fault: str) -> None:
     specs = [PairSpec(name, group="db", active_active=True) for name in ("data", "log")]
     async with pair_of_arrays(tmp_path, *specs) as arrays:
-        b, file, text = arrays.b, arrays.b.state / "data.vol", arrays.b.config.read_text()
+        b = arrays.b
+        file = arrays.b.state / "data.vol"
+        text = arrays.b.config.read_text()
         await arrays.a.control(0, PairOut.CREATE, PairOption.GROUP)
         for lun in (0, 1):
             await arrays.mirroring(lun)

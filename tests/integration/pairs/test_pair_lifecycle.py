@@ -12,7 +12,8 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays, pair_of_arrays, sense_of
 
-IN_TRANSITION, WRITE_PROTECTED = (0x2, 0x040A), (0x7, 0x2700)
+IN_TRANSITION = (0x2, 0x040A)
+WRITE_PROTECTED = (0x7, 0x2700)
 
 
 def block(text: str) -> bytes:

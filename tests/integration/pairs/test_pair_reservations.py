@@ -33,7 +33,8 @@ from tests.support.pair_reservations import (
 )
 
 READ = bytes.fromhex("28000000000000000100")
-UNIT_ATTENTION, NOT_READY = 6, 2
+UNIT_ATTENTION = 6
+NOT_READY = 2
 
 
 @dataclass
@@ -130,7 +131,8 @@ async def test_reservation_survives_split_swap_and_restart(arrays: PairOfArrays)
 
 
 async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
-    data, quorum = PairSpec("data0", "1MiB", group="db"), PairSpec("quorum0", "1MiB", quorum=True, group="db")
+    data = PairSpec("data0", "1MiB", group="db")
+    quorum = PairSpec("quorum0", "1MiB", quorum=True, group="db")
     async with pair_of_arrays(tmp_path, data, quorum) as arrays:
         for lun in range(2):
             await arrays.create(lun)

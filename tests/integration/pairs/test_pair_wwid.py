@@ -17,7 +17,8 @@ from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_a
 HOST = "iqn.2026-11.org.example:host"
 NOT_SUPPORTED = (0x5, 0x2500)
 DATA = bytes(512)
-KEY, APTPL = b"a key of", 1
+KEY = b"a key of"
+APTPL = 1
 REGISTER = bytes((0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0))
 READ_KEYS = bytes((0x5E, 0, 0, 0, 0, 0, 0, 0, 64, 0))
 
@@ -41,7 +42,8 @@ async def write(session: IscsiSession) -> tuple[int, int] | None:
 
 
 async def test_volumes_share_a_wwid_only_while_paired(arrays: PairOfArrays) -> None:
-    first, second = await disk(arrays.a), await disk(arrays.b)
+    first = await disk(arrays.a)
+    second = await disk(arrays.b)
     assert first != second
     await arrays.create()
     assert await disk(arrays.a) == await disk(arrays.b) == first, "the P-VOL's WWID"
@@ -51,7 +53,8 @@ async def test_volumes_share_a_wwid_only_while_paired(arrays: PairOfArrays) -> N
 
 async def test_host_must_rescan_before_writing_to_a_volume_whose_wwid_changed(arrays: PairOfArrays) -> None:
     """The volume no longer holds the file system that the host has mounted."""
-    at_a, at_b = await arrays.a.connect(HOST), await arrays.b.connect(HOST)
+    at_a = await arrays.a.connect(HOST)
+    at_b = await arrays.b.connect(HOST)
     assert await write(at_a) is await write(at_b) is None
     await arrays.a.control(0, PairOut.CREATE, PairOption.OVERWRITE)
     await arrays.mirroring()

@@ -19,7 +19,8 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pa
 
 ISID = bytes.fromhex("00023d0000aa")
 CONFLICT = 0x18
-RESERVE, RELEASE = bytes([0x16, 0, 0, 0, 0, 0]), bytes([0x17, 0, 0, 0, 0, 0])
+RESERVE = bytes([0x16, 0, 0, 0, 0, 0])
+RELEASE = bytes([0x17, 0, 0, 0, 0, 0])
 
 
 @dataclass

@@ -18,7 +18,8 @@ MISMATCH = "could not reconnect after an interruption"
 
 async def test_reload_adds_the_link_and_then_replaces_the_contents_of_its_certificates(tmp_path: Path) -> None:
     arrays = PairOfArrays(tmp_path, (PairSpec("data"),))
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
 
     def issue_certificates() -> list[str]:
         """Write the files of a new CA over those of the previous one, and return each array's settings."""

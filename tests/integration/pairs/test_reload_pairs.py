@@ -43,7 +43,8 @@ async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
 
 @pytest.mark.parametrize("a_first", [True, False])
 async def test_reload_adds_a_pair_to_a_volume_in_use(arrays: PairOfArrays, *, a_first: bool) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     disk = (await a.execute(7, SERIAL_NUMBER, b"", 255)).data_in
     stop = asyncio.Event()
 
@@ -72,7 +73,8 @@ async def test_reload_adds_a_pair_to_a_volume_in_use(arrays: PairOfArrays, *, a_
 
 
 async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     for array in (a, b):
         await reload(array, VOLUME.format(2), PAIR)
     await both_linked(arrays)
@@ -99,7 +101,8 @@ async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArra
 
 
 async def test_reload_of_both_arrays_changes_the_group_and_the_fence_level(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     await reload(a, VOLUME.format(2), PAIR)
     await reload(b, VOLUME.format(2), PAIR, 'group = "other"\n')
     await reload(b, VOLUME.format(2), PAIR)
@@ -120,7 +123,8 @@ async def test_reload_of_both_arrays_changes_the_group_and_the_fence_level(array
 
 
 async def test_new_pair_does_not_share_a_group_that_the_other_mode_is_leaving(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     for array in (a, b):
         await reload(array, VOLUME.format(2), PAIR)
     await both_linked(arrays)
@@ -138,7 +142,8 @@ async def test_new_pair_does_not_share_a_group_that_the_other_mode_is_leaving(ar
 @pytest.mark.parametrize("a_first", [True, False])
 async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays, *, a_first: bool, fence: str) -> None:
     """No write fails. The pair keeps its state, and has the old size until the second reload."""
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     pair = f'{PAIR}fence = "{fence}"\n'
     for array in (a, b):
         await reload(array, VOLUME.format(2), pair)
@@ -167,7 +172,8 @@ async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays,
 
 
 async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     for array in (a, b):
         await reload(array, VOLUME.format(2), PAIR)
     await both_linked(arrays)
@@ -181,7 +187,8 @@ async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfA
 
 
 async def test_pair_grows_after_a_reload_at_one_array_and_a_restart_of_the_other(arrays: PairOfArrays) -> None:
-    a, b = arrays.a, arrays.b
+    a = arrays.a
+    b = arrays.b
     for array in (a, b):
         await reload(array, VOLUME.format(2), PAIR)
     await both_linked(arrays)

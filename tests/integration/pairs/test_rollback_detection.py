@@ -17,7 +17,8 @@ from target.harness.waiting import wait_until
 from tests.support.management import manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 
-OLD, NEW = b"O" * BLOCK, b"N" * BLOCK
+OLD = b"O" * BLOCK
+NEW = b"N" * BLOCK
 MANUAL_INTERVENTION_REQUIRED = (0x2, 0x0403)
 LOGICAL_UNIT_NOT_SUPPORTED = (0x5, 0x2500)
 SYNCHRONIZE_CACHE = bytes([0x35, *bytes(9)])
@@ -113,7 +114,8 @@ async def test_resync_of_a_rolled_back_p_vol_from_a_stale_s_vol_stops_the_hosts(
     """If the state directory is restored too, only the S-VOL's array still knows of the unreplicated write."""
     await arrays.create()
     assert (await arrays.b.read(0, 8)).status == 0
-    a, backup = arrays.a, arrays.a.directory / "backup"
+    a = arrays.a
+    backup = arrays.a.directory / "backup"
     shutil.copytree(a.state, backup, ignore=shutil.ignore_patterns("*.sock"))
     await a.control(0, PairOut.SPLIT)
     assert (await a.write(0, 8, NEW)).status == 0
@@ -184,7 +186,8 @@ async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back
 ) -> None:
     """The state directory is current, so no dirty bit covers the write that the backup lacks."""
     await arrays.create()
-    volume, backup = arrays.b.state / "data.vol", tmp_path / "backup"
+    volume = arrays.b.state / "data.vol"
+    backup = tmp_path / "backup"
     await arrays.b.stop()
     shutil.copy2(volume, backup)  # also copies the identity attribute
     await arrays.b.start()

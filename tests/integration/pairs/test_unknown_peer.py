@@ -281,7 +281,8 @@ volume = "v"
 async def test_peer_identity_is_persisted_before_pair_status_is_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends: str
 ) -> None:
-    saving, resume = asyncio.Event(), asyncio.Event()
+    saving = asyncio.Event()
+    resume = asyncio.Event()
     save_peer = MetadataStore.save_peer_identity
 
     async def slowly(store: MetadataStore, serial: str, identity: str) -> None:

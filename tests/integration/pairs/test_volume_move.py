@@ -63,7 +63,8 @@ async def writing(*paths: tuple[ArrayUnderTest, int]) -> AsyncIterator[None]:
     async def keep_writing(array: ArrayUnderTest, lun: int, first: int) -> None:
         written: dict[int, bytes] = {}
         for number in range(1 << 30):
-            lba, data = first + number % 100, b"%08d" % number * 64
+            lba = first + number % 100
+            data = b"%08d" % number * 64
             await write(array, lun, lba, data)
             written[lba] = data
             if stop.is_set():
@@ -90,7 +91,8 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
     fence = "never" if is_active_active else "data"
     specs = [PairSpec(name, group="db", fence=fence, active_active=is_active_active) for name in ("data", "log")]
     async with PairOfManagedVolumes(tmp_path, *specs) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await (until_failover_ready(arrays) if is_active_active else arrays.mirroring())
         await write(a, 0, 7, RECORD)
         await register_and_reserve(a)
@@ -124,7 +126,8 @@ async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_spl
 @pytest.mark.parametrize("is_offline", [False, True])
 async def test_p_vol_that_is_rebuilt_from_a_stale_s_vol_gets_a_new_wwid(tmp_path: Path, is_offline: bool) -> None:
     async with PairOfManagedVolumes(tmp_path, PairSpec("data")) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await a.control(0, PairOut.SPLIT)
         await write(a, 0, 7, RECORD)
         old = await read_wwid(a)
@@ -143,7 +146,9 @@ async def test_p_vol_that_is_rebuilt_from_a_stale_s_vol_gets_a_new_wwid(tmp_path
 @pytest.mark.slow
 async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_path: Path) -> None:
     async with PairOfManagedVolumes(tmp_path, PairSpec("data")) as arrays:
-        a, b, file = arrays.a, arrays.b, tmp_path / "new.img"
+        a = arrays.a
+        b = arrays.b
+        file = tmp_path / "new.img"
         await a.control(0, PairOut.SPLIT)
         await write(a, 0, 7, RECORD)
         file.write_bytes(b"x" * (4 << 20))
@@ -170,7 +175,8 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
 async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Path, is_managed: bool) -> None:
     specs = [PairSpec(name, group="db") for name in ("data", "log")]
     async with PairOfManagedVolumes(tmp_path, *specs) if is_managed else PairOfArrays(tmp_path, specs) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         if not is_managed:
             await a.control(0, PairOut.CREATE, PairOption.GROUP)
         for lun in (0, 1):
@@ -198,7 +204,8 @@ async def test_stalled_disk_is_replaced_while_its_io_hangs(
     (disk / "data.vol").write_bytes(bytes(4 << 20))
     (state / "data.vol").symlink_to(disk / "data.vol")
     async with PairOfManagedVolumes(tmp_path, PairSpec("data", active_active=is_active_active)) as arrays:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await (until_failover_ready(arrays) if is_active_active else arrays.mirroring())
         await write(a, 0, 7, RECORD)
         with frozen(require_tool("fsfreeze"), disk):
@@ -240,10 +247,13 @@ async def test_disk_that_hangs_during_a_restore_is_replaced(
 
 @pytest.mark.slow
 async def test_repeated_command_completes_after_a_kill(managed: PairOfArrays, tmp_path: Path) -> None:
-    a, b = managed.a, managed.b
+    a = managed.a
+    b = managed.b
     await write(a, 0, 7, RECORD)
     for turn in range(int(os.environ.get("PAIRVOL_KILLS", "2"))):
-        site, victim, file = (a, b)[turn % 2], random.choice((a, b)), str(tmp_path / f"{turn}.img")
+        site = (a, b)[turn % 2]
+        victim = random.choice((a, b))
+        file = str(tmp_path / f"{turn}.img")
         command = asyncio.create_task(replace(site, site, file=file, force=True))
         await asyncio.sleep(random.uniform(0, 0.1))
         await victim.kill()

@@ -20,7 +20,8 @@ from tests.support.shims import GOOD, RELEASE_6, RESERVE_6, TEST_UNIT_READY, Shi
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-HOST, ISID = "iqn.2026-11.org.example:host", bytes.fromhex("80cafe000007")
+HOST = "iqn.2026-11.org.example:host"
+ISID = bytes.fromhex("80cafe000007")
 SHIM_SECRET = b"the shim has its own"
 MUTUAL_OPTIONS = f"mutual-user={TARGET_USER},mutual-secret-file=array.secret"
 RULES = (

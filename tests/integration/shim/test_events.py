@@ -29,7 +29,8 @@ async def test_shim_publishes_heartbeats_events_and_offline_presence(tmp_path: P
             await client.subscribe("pairvol/shim/node/#")
             bus = ShimEventBus(Broker("127.0.0.1", port), "node", heartbeat_seconds=0.1)
             running = asyncio.create_task(bus.run())
-            first, second = await presence(client), await presence(client)
+            first = await presence(client)
+            second = await presence(client)
             assert first["online"] is True and first["epoch"] == 0
             assert (first["boot_id"], first["seq"], second["seq"]) == (second["boot_id"], 1, 2)
             bus.publish({"event": "won", "lun": 0}, epoch=7)

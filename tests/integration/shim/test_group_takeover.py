@@ -28,9 +28,12 @@ from tests.support.pair_reservations import (
 from tests.support.quorum_cluster import QUORUM, Cluster, cluster
 from tests.support.shims import CHECK_CONDITION, GOOD, RESERVATION_CONFLICT, RESERVE_6, UNIT_ATTENTION
 
-DATA, LOG = 1, 2
-KEY_A, KEY_B = 0xA, 0xB
-ALL_P_VOLS, ALL_S_VOLS = [PairRole.P_VOL] * 3, [PairRole.S_VOL] * 3
+DATA = 1
+LOG = 2
+KEY_A = 0xA
+KEY_B = 0xB
+ALL_P_VOLS = [PairRole.P_VOL] * 3
+ALL_S_VOLS = [PairRole.S_VOL] * 3
 
 
 async def status_of(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b"") -> int:
@@ -151,7 +154,8 @@ async def test_loss_of_the_owners_array_during_reserve_leaves_consistent_ownersh
     rng = random.Random(4)
     ends = []
     async with owned_by_a(tmp_path) as c:
-        table, duration = await equal_tables(c.arrays, DATA), 0.1
+        table = await equal_tables(c.arrays, DATA)
+        duration = 0.1
         for _ in range(6):
             began = time.monotonic()
             reserving = asyncio.create_task(reserve(c.host_b))

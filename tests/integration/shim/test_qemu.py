@@ -36,7 +36,8 @@ async def qemu_io(tool: str, url: str, *commands: str, status: int = 0) -> str:
 
 
 async def test_an_image_converted_to_the_p_vol_is_on_both_sides(tmp_path: Path, require_tool: RequireTool) -> None:
-    tool, image = require_tool("qemu-img"), tmp_path / "image"
+    tool = require_tool("qemu-img")
+    image = tmp_path / "image"
     image.write_bytes(patterned(SIZE))
     async with two_sites(tmp_path) as (arrays, at_a, at_b):
         await run_tool(tool, "convert", "-n", "-f", "raw", "-O", "raw", str(image), at_a.urls[0])

@@ -54,7 +54,8 @@ async def test_reads_writes_resets_and_pings_are_relayed(tmp_path: Path, digests
 
 async def test_reserve_of_a_non_quorum_volume_is_relayed(tmp_path: Path) -> None:
     async with plain_shim(tmp_path) as running:
-        host, other = await running.host("one"), await running.host("two")
+        host = await running.host("one")
+        other = await running.host("two")
         assert (await host.execute(0, RESERVE_6)).status == GOOD
         assert (await other.execute(0, RESERVE_6)).status == 0x18
         host.close()

@@ -16,7 +16,8 @@ from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
 
 pytestmark = pytest.mark.slow
 
-HOST, BACKUP = "iqn.2026-11.org.example:node1", "iqn.2026-11.org.example:backup"
+HOST = "iqn.2026-11.org.example:node1"
+BACKUP = "iqn.2026-11.org.example:backup"
 MIB = 1 << 20
 EXTENT_MIB = (UNMAP_PIECE_BYTES // MIB + 4, *[2] * 7) * 4
 """The lengths of the 32 commands. The long ones are split into pieces."""
@@ -36,7 +37,8 @@ async def execute(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b""
 
 async def unmap(session: IscsiSession, first_mib: int, length_mib: int) -> None:
     """Unmap a range except for its first block, so that it does not begin at a region of the snapshot."""
-    first, count = first_mib * MIB // BLOCK + 1, length_mib * MIB // BLOCK - 1
+    first = first_mib * MIB // BLOCK + 1
+    count = length_mib * MIB // BLOCK - 1
     descriptor = bytes.fromhex("0016 0010 00000000") + first.to_bytes(8) + count.to_bytes(4) + bytes(4)
     await execute(session, 0, bytes.fromhex("42 00 00000000 00 0018 00"), descriptor)
 
@@ -45,7 +47,8 @@ async def unmap(session: IscsiSession, first_mib: int, length_mib: int) -> None:
 async def test_concurrent_unmaps_keep_the_pair_in_sync_and_the_snapshots_right(tmp_path: Path, host_site: str) -> None:
     starts = [sum(EXTENT_MIB[:index]) for index in range(len(EXTENT_MIB))]
     async with ManagedSites(tmp_path) as sites:
-        arrays, near = (sites.berlin, sites.paris), sites[host_site]
+        arrays = (sites.berlin, sites.paris)
+        near = sites[host_site]
         await sites.berlin.manage("volume add", name="db", size=f"{VOLUME_MIB}MiB", mode="active/active")
         await near.manage("host add", name=HOST, volumes=["db"], chap=False)
         await near.manage("host add", name=BACKUP, chap=False)
@@ -60,10 +63,12 @@ async def test_concurrent_unmaps_keep_the_pair_in_sync_and_the_snapshots_right(t
             status = await site.status(0)
             assert (status.state, status.epoch) == (PairState.PAIR, epoch), "a resync would have another epoch"
             export = await site.manage("snapshot export", name="db", snapshot="before", host=BACKUP, writable=False)
-            backup, lun = await IscsiSession.connect(*site.address, site.iqn, BACKUP), export["luns"][0]["lun"]
+            backup = await IscsiSession.connect(*site.address, site.iqn, BACKUP)
+            lun = export["luns"][0]["lun"]
             with closing(backup), (site.state / "db.img").open("rb") as file:
                 for at in range(VOLUME_MIB):
-                    cdb, kept = read_cdb(at * MIB // BLOCK, MIB // BLOCK), make_data(at)[: BLOCK * (at in starts)]
+                    cdb = read_cdb(at * MIB // BLOCK, MIB // BLOCK)
+                    kept = make_data(at)[: BLOCK * (at in starts)]
                     is_snapshot_right = await execute(backup, lun, cdb, length=MIB) == make_data(at)
                     is_unmapped = file.read(MIB) == kept.ljust(MIB, b"\0")
                     assert is_snapshot_right and is_unmapped, f"MiB {at} at {site.site}"

@@ -30,8 +30,10 @@ from tests.support.fault_commands import TEST_UNIT_READY, read, read_letters, wr
 from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import FILE, NEW, OTHER, list_states, make_config, running, snapshot_and_overwrite
 
-APP, BACKUP = "iqn.2026-11.org.example:app", "iqn.2026-11.org.example:backup"
-BLOCK_ERASE, CRYPTOGRAPHIC_ERASE = "48 02 0000000000 0000 00", "48 03 0000000000 0000 00"
+APP = "iqn.2026-11.org.example:app"
+BACKUP = "iqn.2026-11.org.example:backup"
+BLOCK_ERASE = "48 02 0000000000 0000 00"
+CRYPTOGRAPHIC_ERASE = "48 03 0000000000 0000 00"
 NO_SUCH_LUN = "5/25/00"
 
 
@@ -39,7 +41,9 @@ class Site(ArrayProgram):
     """A single array without access rules. Its volume ``db`` is encrypted."""
 
     def __init__(self, directory: Path, devices: ExitStack) -> None:
-        self.state, self.config, self.http = directory / "state", directory / "array.toml", f"127.0.0.1:{free_port()}"
+        self.state = directory / "state"
+        self.config = directory / "array.toml"
+        self.http = f"127.0.0.1:{free_port()}"
         volume = 'name = "db"\nsize = "1MiB"\nfile = "db.vol"\nencrypted = true\n'
         self.config.write_text(f'[array]\nserial = "30095"\n[[volumes]]\n{volume}')
         options = f"--state-dir={self.state}", "--portal=127.0.0.1:0", f"--http={self.http}"
@@ -85,7 +89,8 @@ def read_identity(device: Device) -> bytes:
 
 
 async def test_only_the_named_host_sees_the_export(site: Site) -> None:
-    app, backup = site.disk(APP, 0), site.disk(BACKUP, 0)
+    app = site.disk(APP, 0)
+    backup = site.disk(BACKUP, 0)
     command = "snapshot", "export", "db", "one", "--host", BACKUP, "--read-only"
     status, _, error = await local_cli(site.state, *command)
     assert (status, list_luns(backup)) == (2, [0]) and "a second disk with the UUIDs of its live db" in error
@@ -268,7 +273,8 @@ def count_up() -> Iterator[tuple[int, bytes]]:
 async def test_active_active_pair_is_backed_up_at_the_s_vol_under_writes(
     tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    image, written = tmp_path / "backup.raw", 0
+    image = tmp_path / "backup.raw"
+    written = 0
 
     async def write_forever(user: DiskUser) -> None:
         nonlocal written
@@ -277,7 +283,8 @@ async def test_active_active_pair_is_backed_up_at_the_s_vol_under_writes(
             written += 1
 
     async with ManagedSites(tmp_path) as sites:
-        berlin, names = sites.berlin, {"name": "db", "snapshot": "nightly", "site": "paris"}
+        berlin = sites.berlin
+        names = {"name": "db", "snapshot": "nightly", "site": "paris"}
         await berlin.manage("volume add", name="db", size="1GiB", mode="active/active")
         await berlin.manage("host add", name=BACKUP, chap=False)
         session = await berlin.admin_session()

@@ -23,8 +23,11 @@ from target.harness.arrays import ArrayProgram
 from target.harness.waiting import wait_until
 from tests.support.management import manage
 
-HOST, BACKUP = "iqn.2026-11.org.example:host", "iqn.2026-11.org.example:backup"
-CHUNK_BYTES, CHUNKS, WRITERS = 12 << 10, 60, 3
+HOST = "iqn.2026-11.org.example:host"
+BACKUP = "iqn.2026-11.org.example:backup"
+CHUNK_BYTES = 12 << 10
+CHUNKS = 60
+WRITERS = 3
 """The chunks straddle regions. Writer ``n`` has every third chunk, so the writers share all regions."""
 READ_WWID = bytes.fromhex("12018300ff00")
 
@@ -59,7 +62,9 @@ class Campaign:
         volume = f"{CHUNKS * CHUNK_BYTES},name=v"
         options = "--portal", "127.0.0.1:0", "--state-dir", str(self.state), "--volume", volume
         self.array = ArrayProgram(directory, *options, name="array")
-        self.random, self.stamps, self.counts = random.Random(seed), count(1), Counter[str]()
+        self.random = random.Random(seed)
+        self.stamps = count(1)
+        self.counts = Counter[str]()
         self.history: Choices = [[(0,) * (CHUNKS // WRITERS)] for _ in range(WRITERS)]
         self.acknowledged = [0] * WRITERS  # the index in the history
         self.snapshots: dict[str, list[Share]] = {}
@@ -71,14 +76,13 @@ class Campaign:
         return await manage(self.state, f"snapshot {verb}", name="v", snapshot=snapshot, **arguments)
 
     async def write(self, writer: int) -> None:
-        session, history = await self.array.connect(f"{HOST}{writer}"), self.history[writer]
+        session = await self.array.connect(f"{HOST}{writer}")
+        history = self.history[writer]
         await execute(session, 0, READ_WWID, length=255)  # a restore may have changed it
         try:
             while self.is_writing:
-                index, stamp = (
-                    self.random.randrange(CHUNKS // WRITERS),
-                    next(self.stamps) * (self.random.random() < 0.9),
-                )
+                index = self.random.randrange(CHUNKS // WRITERS)
+                stamp = next(self.stamps) * (self.random.random() < 0.9)
                 history.append((*history[-1][:index], stamp, *history[-1][index + 1 :]))
                 extent = (index * WRITERS + writer) * CHUNK_BYTES // 512, 0, CHUNK_BYTES // 512, 0
                 if stamp:
@@ -93,7 +97,8 @@ class Campaign:
                 await session.logout()
 
     async def read(self, host: str, lun: int) -> list[Share]:
-        session, length = await self.array.connect(host), CHUNKS * CHUNK_BYTES
+        session = await self.array.connect(host)
+        length = CHUNKS * CHUNK_BYTES
         try:
             await execute(session, lun, READ_WWID, length=255)  # the LUN may have had another export before a kill
             data = await execute(session, lun, struct.pack(">BBIBHB", 0x28, 0, 0, 0, length // 512, 0), length=length)
@@ -118,11 +123,13 @@ class Campaign:
         assert self.is_possible(self.snapshots[name], since)
 
     def set_volume(self, image: list[Share]) -> None:
-        self.history, self.acknowledged = [[share] for share in image], [0] * WRITERS
+        self.history = [[share] for share in image]
+        self.acknowledged = [0] * WRITERS
 
     async def operate(self) -> None:
         if not self.is_writing:
-            self.is_writing, self.writers = True, [asyncio.create_task(self.write(each)) for each in range(WRITERS)]
+            self.writers = [asyncio.create_task(self.write(each)) for each in range(WRITERS)]
+            self.is_writing = True
         verb = self.random.choice(
             ["create"] * (len(self.snapshots) < 5) * 2 + ["delete", "restore"] * bool(self.snapshots)
         )
@@ -147,7 +154,8 @@ class Campaign:
             while True:
                 await self.operate()
 
-        operator, wanted = asyncio.create_task(operate_forever()), self.counts["create"] + 2
+        operator = asyncio.create_task(operate_forever())
+        wanted = self.counts["create"] + 2
         while self.counts["create"] < wanted and not operator.done():
             await asyncio.wait([operator], timeout=0.01)
         await asyncio.wait([operator], timeout=self.random.random() / 2)

@@ -350,11 +350,13 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
         resumed.wait()
         write_all(file, *arguments)
 
-    resumed, write_all = threading.Event(), FileVolume._write_all
+    resumed = threading.Event()
+    write_all = FileVolume._write_all
     monkeypatch.setattr("target.volumes.file_volume._HUNG_SECONDS", 0.0)
     monkeypatch.setattr("target.volumes.file_volume.is_on_memory_fs", lambda _: False)
     async with running(tmp_path) as array:
-        volume, data = array.units[0].volume, OLD * (SIZE_BYTES // len(OLD))
+        volume = array.units[0].volume
+        data = OLD * (SIZE_BYTES // len(OLD))
         await volume.write(0, data)
         await array.snapshots.create(["v"], "v", "s")
         monkeypatch.setattr(FileVolume, "_write_all", hang)

@@ -57,7 +57,8 @@ def _on_a_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 @contextmanager
 def full_file_system(directory: Path) -> Iterator[None]:
     """Fail writes to volume v with ENOSPC while the side file of the other volume has data, even if it is deleted."""
-    (path,), volume = (directory / "other.img.snapshots").iterdir(), directory / "v.img"
+    (path,) = (directory / "other.img.snapshots").iterdir()
+    volume = directory / "v.img"
 
     def wrap(write: Callable[..., int]) -> Callable[..., int]:
         def write_unless_full(descriptor: int, *arguments: Any) -> int:
@@ -125,7 +126,8 @@ def test_first_writes_wait_for_their_copy_as_one_batch(tmp_path: Path, fua: bool
             volume: Any = array.units[0].volume
             await volume.write(0, OLD)
             number = await array.snapshots.create(["v"], "v", "s")
-            result, offsets = asyncio.get_running_loop().create_future(), (SIZE_BYTES - len(NEW), 0, 2 * len(NEW))
+            result = asyncio.get_running_loop().create_future()
+            offsets = (SIZE_BYTES - len(NEW), 0, 2 * len(NEW))
             assert volume.submit_writes([(offset, NEW) for offset in offsets], result.set_result, fua=fua)
             assert await result is None
             assert [await volume.read(offset, len(NEW)) for offset in offsets] == [NEW] * 3

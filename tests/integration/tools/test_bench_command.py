@@ -56,9 +56,11 @@ def processes_in(directory: Path) -> list[str]:
 
 
 def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp_path: Path) -> None:
-    directory, results = tmp_path / ("long" * 30), tmp_path / "results.json"
+    directory = tmp_path / ("long" * 30)
+    results = tmp_path / "results.json"
     directory.mkdir()
-    near, distant = "unreplicated: write, FUA, depth 16", "secondary, 2 ms link: write, depth 1, reserved"
+    near = "unreplicated: write, FUA, depth 16"
+    distant = "secondary, 2 ms link: write, depth 1, reserved"
     assert command.main([*SHORT, f"--directory={directory}", f"--json={results}", "--only", near, distant]) == 0
     rows = Report.load(results).rows
     assert list(rows) == [near, distant]
@@ -70,7 +72,8 @@ def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp
 def test_other_build_runs_without_the_modules_of_this_checkout(
     tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    array, results = tmp_path / "pairvol", tmp_path / "results.json"
+    array = tmp_path / "pairvol"
+    results = tmp_path / "results.json"
     array.write_text(f'#!/bin/sh\necho "[$PYTHONPATH]" >{tmp_path}/path\nexec {sys.executable} -m target "$@"\n')
     array.chmod(0o755)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -84,7 +87,8 @@ def test_other_build_runs_without_the_modules_of_this_checkout(
 
 async def test_qemu_writes_both_files(require_tool: Callable[[str], str], tools: None, tmp_path: Path) -> None:
     require_tool("qemu-nbd")
-    programs, files = await Programs.build(tmp_path, needs_qemu=True), (tmp_path / "primary", tmp_path / "secondary")
+    programs = await Programs.build(tmp_path, needs_qemu=True)
+    files = (tmp_path / "primary", tmp_path / "secondary")
     for file in files:
         file.write_bytes(bytes(MIB))
     async with replicating_qemu(tmp_path, *files) as url:
@@ -104,7 +108,8 @@ def test_scale_experiment_reports_its_figures(
 ) -> None:
     require_tool("qemu-io")
     require_tool("etcd")
-    directory, results = tmp_path / "volumes", tmp_path / "results.json"
+    directory = tmp_path / "volumes"
+    results = tmp_path / "results.json"
     directory.mkdir()
     options = f"--directory={directory}", f"--json={results}", f"--size={scale.MIN_SIZE}"
     assert command.main([*SHORT, *options, "--scale", name]) == 0
@@ -177,7 +182,8 @@ async def test_failed_command_fails_the_run(programs: Programs, url: str) -> Non
 
 
 async def test_relay_delivers_a_long_stream_unchanged(programs: Programs) -> None:
-    data, received = os.urandom(8 * MIB), asyncio.Queue[bytes]()
+    data = os.urandom(8 * MIB)
+    received = asyncio.Queue[bytes]()
 
     async def receive(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer):

@@ -19,7 +19,8 @@ UNMAP_BLOCK_8 = bytes.fromhex("0016 0010 00000000 0000000000000008 00000008 0000
 async def test_a_device_is_served_and_grows(
     attach_loop: AttachLoop, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    device, config = attach_loop(), tmp_path / "array.toml"
+    device = attach_loop()
+    config = tmp_path / "array.toml"
     config.write_text(f'[array]\nportals = ["127.0.0.1:0"]\n[[volumes]]\nname = "lv"\nfile = "{device}"\n')
     async with running_array(tmp_path, "--config", str(config)) as array:
         session = await array.connect()

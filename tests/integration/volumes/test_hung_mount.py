@@ -85,7 +85,9 @@ async def test_late_result_is_discarded_and_threads_are_limited(
         resumed.wait()
         return "late"
 
-    started, resumed, discarded = threading.Event(), threading.Event(), list[str]()
+    started = threading.Event()
+    resumed = threading.Event()
+    discarded: list[str] = []
     call = asyncio.create_task(access_store(tmp_path / "a", work, None, discard=discarded.append))
     try:
         await wait_until(started.is_set, what="the start of the work")

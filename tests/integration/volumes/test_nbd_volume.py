@@ -18,14 +18,16 @@ from tests.support.disk_user import GOOD, DiskUser
 from tests.support.management import manage
 from tests.support.pair_of_arrays import PairOfArrays
 
-X, Y = b"x" * 4096, b"y" * 4096
+X = b"x" * 4096
+Y = b"y" * 4096
 
 
 class Server:
     """An NBD server process that can be restarted on the same socket."""
 
     def __init__(self, directory: Path) -> None:
-        self.file, self.socket = directory / "disk", directory / "s"
+        self.file = directory / "disk"
+        self.socket = directory / "s"
         self.uri = f"nbd+unix://?socket={self.socket}"
         self.process: ChildProcess | None = None
         self.file.touch()
@@ -94,7 +96,9 @@ async def test_holes_of_a_large_export_are_found_and_not_overwritten(server: Ser
 
 async def test_no_acknowledged_write_is_lost_however_often_the_server_dies(server: Server) -> None:
     await server.start_with_writeback_cache()
-    volume, expected, is_running = await server.volume(), bytearray(8 << 20), True
+    volume = await server.volume()
+    expected = bytearray(8 << 20)
+    is_running = True
 
     async def write(part: int) -> None:
         while is_running:

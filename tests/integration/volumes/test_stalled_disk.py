@@ -40,7 +40,8 @@ HUNG = {
 
 async def slowest(session: IscsiSession, lun: int, seconds: float) -> float:
     """Write and read for ``seconds``, and return the longest time that one write plus one read took."""
-    longest, end = 0.0, time.monotonic() + seconds
+    longest = 0.0
+    end = time.monotonic() + seconds
     while (begun := time.monotonic()) < end:
         assert (await session.execute(lun, write_cdb(0, 8), PAGE)).status == 0
         assert (await session.execute(lun, READ, data_in_length=len(PAGE))).status == 0
@@ -56,7 +57,8 @@ async def test_stalled_disk_delays_only_its_own_volume(
     async with running_array(
         tmp_path, *PORTAL, *(argument for volume in volumes for argument in ("--volume", volume))
     ) as array:
-        session, other = await array.connect(), await array.connect(isid=bytes.fromhex("00023d0000bb"))
+        session = await array.connect()
+        other = await array.connect(isid=bytes.fromhex("00023d0000bb"))
         for each in (session, other):
             for lun in range(3):
                 await each.execute(lun, bytes(6))  # unit attentions

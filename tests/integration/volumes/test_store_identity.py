@@ -53,7 +53,8 @@ def list_causes(array: Array) -> list[CauseKind]:
 @pytest.mark.parametrize("volume", [FILE, FULL], ids=["thin", "full"])
 async def test_files_that_lost_only_their_attributes_keep_wwids_and_snapshots(tmp_path: Path, volume: str) -> None:
     async with running(tmp_path, volume + OTHER) as array:
-        number, wwids = await snapshot_and_overwrite(array), [unit.identity for unit in array.units.values()]
+        number = await snapshot_and_overwrite(array)
+        wwids = [unit.identity for unit in array.units.values()]
     for name in ("v.img", "other.img"):
         copy_without_attributes(tmp_path / name, keeps_mtime=True)
     await check_start(make_config(tmp_path, volume + OTHER))
@@ -65,7 +66,9 @@ async def test_files_that_lost_only_their_attributes_keep_wwids_and_snapshots(tm
 @pytest.mark.parametrize("dependant", [None, "host", "snapshot"])
 async def test_modified_file_gets_a_new_wwid_if_its_old_data_is_known(tmp_path: Path, dependant: str | None) -> None:
     async with running(tmp_path) as array:
-        old, identities, nexus = array.units[0].identity, array.server.lun_identities, ITNexus("iqn.host", bytes(6))
+        old = array.units[0].identity
+        identities = array.server.lun_identities
+        nexus = ITNexus("iqn.host", bytes(6))
         identities.on_nexus_established(nexus)
         identities.record_use(nexus, array.units[0])
         identities.on_nexus_lost(nexus, logged_out=dependant != "host")
@@ -94,7 +97,8 @@ async def test_swapped_files_are_offline_until_they_are_back(tmp_path: Path) -> 
 
 
 async def test_device_that_has_taken_the_name_is_not_served(tmp_path: Path, attach_loop: AttachLoop) -> None:
-    link, volume = tmp_path / "sdb", '[[volumes]]\nname = "v"\nfile = "sdb"\n'
+    link = tmp_path / "sdb"
+    volume = '[[volumes]]\nname = "v"\nfile = "sdb"\n'
     for device, causes in ((attach_loop(), []), (attach_loop("--offset", "4096"), [CauseKind.FOREIGN_STORE])):
         link.unlink(missing_ok=True)
         link.symlink_to(device)
@@ -176,7 +180,8 @@ async def test_accept_lists_the_losses_and_serves_the_volume(tmp_path: Path, dou
 @pytest.mark.slow
 async def test_foreign_replica_is_not_resynced_until_it_is_accepted(tmp_path: Path) -> None:
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
-        b, file = arrays.b, arrays.b.state / "data.vol"
+        b = arrays.b
+        file = arrays.b.state / "data.vol"
         await arrays.create()
         await b.stop()
         file.unlink()
@@ -208,7 +213,8 @@ async def test_copy_of_the_peers_file_gets_its_own_wwid(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_same_data_is_refused_for_a_file_of_another_volume_or_size(tmp_path: Path) -> None:
-    state, other_id = tmp_path / "state", generate_volume_id()
+    state = tmp_path / "state"
+    other_id = generate_volume_id()
     arguments = (
         "--portal",
         "127.0.0.1:0",

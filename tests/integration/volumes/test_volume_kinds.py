@@ -15,11 +15,13 @@ READ_CAPACITY_16 = bytes.fromhex("9e10 0000000000000000 00000020 0000")
 READ_FIRST = bytes.fromhex("2800 00000000 00 0008 00")
 WRITE_FIRST = bytes.fromhex("2a00 00000000 00 0008 00")
 UNMAP_FIRST = bytes.fromhex("4200 00000000 00 0018 00")
-EJECT, LOAD = bytes.fromhex("1b0000000200"), bytes.fromhex("1b0000000300")
+EJECT = bytes.fromhex("1b0000000200")
+LOAD = bytes.fromhex("1b0000000300")
 
 
 async def test_full_volume_allocates_space_and_thin_volume_frees_it(tmp_path: Path) -> None:
-    thin, full = tmp_path / "thin.img", tmp_path / "full.img"
+    thin = tmp_path / "thin.img"
+    full = tmp_path / "full.img"
     arguments = ("--volume", f"1MiB,file={thin}", "--volume", f"1MiB,file={full},full")
     parameters = unmap_parameter_list([(0, 8)])
     async with running_array(tmp_path, *ANY, *arguments) as array:

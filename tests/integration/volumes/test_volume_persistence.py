@@ -65,7 +65,8 @@ async def test_configured_volumes_are_stored_under_their_names(tmp_path: Path) -
 
 
 async def test_named_volumes_keep_their_data_in_any_order(tmp_path: Path) -> None:
-    state, volumes = ("--state-dir", str(tmp_path / "state")), ["--volume", "1MiB,name=a", "--volume", "1MiB,name=b"]
+    state = ("--state-dir", str(tmp_path / "state"))
+    volumes = ["--volume", "1MiB,name=a", "--volume", "1MiB,name=b"]
     await write_block(tmp_path, *state, *volumes, data=b"a")
     assert await read(tmp_path, *state, *volumes[2:], *volumes[:2], lun=1) == b"a"
 
@@ -155,7 +156,8 @@ async def test_a_state_directory_in_use_is_refused_until_its_array_ends(tmp_path
 
 @pytest.mark.slow
 async def test_advice_for_a_stopped_array_names_its_configuration_file(tmp_path: Path) -> None:
-    config, state = tmp_path / "array.toml", tmp_path / "state"
+    config = tmp_path / "array.toml"
+    state = tmp_path / "state"
     config.write_text('[array]\nstate_dir = "state"\n')
     for options in (f"--config {config} ", ""):
         async with running_array(tmp_path, *ANY, *(options or "--volume 1MiB").split(), "--state-dir", str(state)):

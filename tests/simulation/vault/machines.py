@@ -82,8 +82,11 @@ class Server(ABC):
     """One machine. Its ``disks``, ``stores`` and ``catalog`` outlive its ``process`` and ``snapshots``."""
 
     def __init__(self, name: str, environment: Environment) -> None:
-        self.name, self.random, self.journal = name, environment.random, environment.journal
-        self._machine, self._loop = environment.network.machine(name), environment.loop
+        self.name = name
+        self.random = environment.random
+        self.journal = environment.journal
+        self._machine = environment.network.machine(name)
+        self._loop = environment.loop
         self.power = _Latency(self.random)
         self.catalog = FakeCatalog(self.power)
         self.disks: dict[str, Disk] = {}

@@ -59,7 +59,8 @@ class SourceServer(Server):
         return self.snapshots.find_unfinished_restore(volume) is not None
 
     async def serve(self) -> None:
-        self._writes, self.transfer = 0, None
+        self._writes = 0
+        self.transfer = None
         await self._finish_restore()
         await self.check_snapshots()
         await asyncio.gather(
@@ -89,7 +90,8 @@ class SourceServer(Server):
         self._writes -= 1
 
     async def _change(self, name: str) -> None:
-        volume, length = self.snapshots.volumes[name], self.random.choice((1, 1, 2, 3)) * BLOCK_BYTES
+        volume = self.snapshots.volumes[name]
+        length = self.random.choice((1, 1, 2, 3)) * BLOCK_BYTES
         offset = self.random.randrange(0, volume.size_bytes - length + 1, BLOCK_BYTES)
         data = self.random.randbytes(8) * (length // 8)
         path = self.random.choice(("write", "fua", "now", "batch", "atomic", "zeros", "unmap"))
@@ -143,7 +145,9 @@ class SourceServer(Server):
         """Turn a random point into a user snapshot, as a restore in place does."""
         if not (points := (await self._vault.call(LIST, ListRequest(GROUP))).points):
             return
-        point, snapshots, name = self.random.choice(points), self.snapshots, next(self._names)
+        point = self.random.choice(points)
+        snapshots = self.snapshots
+        name = next(self._names)
         self.journal.note(self.name, "downloads", point.id, "as snapshot", name)
         async with temporary_snapshot(snapshots, list(self.disks), GROUP, lambda: None) as number:
             records = snapshots.list_records(number=number)
@@ -162,7 +166,8 @@ class SourceServer(Server):
     # The operator
 
     async def _operate(self) -> None:
-        existing, draw = self.snapshots.list_snapshots(SnapshotKind.USER).get(GROUP, []), self.random.random()
+        existing = self.snapshots.list_snapshots(SnapshotKind.USER).get(GROUP, [])
+        draw = self.random.random()
         if draw < 0.03:
             await self._sanitize()
         elif not existing or (draw < 0.4 and len(existing) < _MAX_USER_SNAPSHOTS):

@@ -71,7 +71,8 @@ class _World(Environment):
         """End the faults and the writes. Backups must then work at each site, and leave nothing behind."""
         self.vault.loss_rate = 0
         for source in self._sources:
-            source.is_active, source.is_ending = False, True
+            source.is_active = False
+            source.is_ending = True
         await asyncio.gather(*(each.main for each in self._sources))
         await asyncio.sleep(_SETTLE_SECONDS)
         await self.vault.process.start(self.vault.check_points())

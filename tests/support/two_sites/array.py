@@ -117,7 +117,8 @@ class _MetadataStore:
     """The ``PairStore`` of one array process, valid until its crash. A save takes two event loop iterations."""
 
     def __init__(self, array: "Array") -> None:
-        self._directory, self._members = array.state_dir, array.members
+        self._directory = array.state_dir
+        self._members = array.members
         self.has_crashed = False
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
@@ -152,7 +153,8 @@ class _MetadataStore:
 
 class _BitmapStore:
     def __init__(self, store: _MetadataStore, disk: Disk) -> None:
-        self._store, self._disk = store, disk
+        self._store = store
+        self._disk = disk
 
     async def save(self, pages: Mapping[int, bytes]) -> None:
         await self._store.begin_save()
@@ -172,8 +174,11 @@ class Array:
     """
 
     def __init__(self, name: str, wire: Wire, witness: Witness) -> None:
-        self.name, self.wire, self._witness = name, wire, witness
-        self.serial, self.peer_serial = SERIALS[name], SERIALS["b" if name == "a" else "a"]
+        self.name = name
+        self.wire = wire
+        self._witness = witness
+        self.serial = SERIALS[name]
+        self.peer_serial = SERIALS["b" if name == "a" else "a"]
         self.members: dict[str, Site] = {}
         self.state_dir = StateDirectory()
         self._power = Power(0)
@@ -233,7 +238,9 @@ class Array:
 
     async def attach(self, member: "Site") -> None:
         """Build the logical unit and the replica of ``member``, without starting or advertising them."""
-        identity, disk, lun = member.identity, member.disk, len(self._units)
+        identity = member.identity
+        disk = member.disk
+        lun = len(self._units)
         volume = await self.snapshots.attach(identity.volume_name, disk.volume, disk.side_files)
         member.lu = self._units[lun] = LogicalUnit(lun, volume, UnitIdentity(identity.name))
         member.control = self._assembly.create_pair(
@@ -366,10 +373,16 @@ class Site:
     """One pair as seen from one array, with the operations of its hosts. Change ``identity`` only before a start."""
 
     def __init__(self, array: Array, identity: PairIdentity, disk: Disk) -> None:
-        self.array, self.identity, self.disk = array, identity, disk
-        self.name, self.serial, self.peer_serial = array.name, array.serial, array.peer_serial
-        self.state_dir, self.times_out = array.state_dir, array.times_out
-        self.start, self.crash = array.start, array.crash
+        self.array = array
+        self.identity = identity
+        self.disk = disk
+        self.name = array.name
+        self.serial = array.serial
+        self.peer_serial = array.peer_serial
+        self.state_dir = array.state_dir
+        self.times_out = array.times_out
+        self.start = array.start
+        self.crash = array.crash
         self.control: PairControl
         self.lu: LogicalUnit
 

@@ -135,11 +135,14 @@ class LinkEnd:
     """The ``ReplicationLink`` of one process of array ``name``. It replaces that array's previous end of ``wire``."""
 
     def __init__(self, wire: Wire, name: str, listener: LinkListener) -> None:
-        self._wire, self._name, self.listener = wire, name, listener
+        self._wire = wire
+        self._name = name
+        self.listener = listener
         self.scheduler = LinkScheduler()
         self._sent: dict[int, Callable[[Frame | LinkDown], None]] = {}
         self._received: dict[int, tuple[int, int]] = {}
-        self._sent_numbers, self._received_numbers = itertools.count(1), itertools.count(1)
+        self._sent_numbers = itertools.count(1)
+        self._received_numbers = itertools.count(1)
         wire.ends[name] = self
 
     @property
@@ -184,7 +187,8 @@ class LinkEnd:
             on_reply(frame)
 
     def fail_requests(self) -> None:
-        sent, self._sent = self._sent, {}
+        sent = self._sent
+        self._sent = {}
         for on_reply in sent.values():
             self.call_soon(partial(on_reply, LinkDown("the wire is cut")))
 

@@ -29,9 +29,11 @@ class TwoSites:
     """Arrays A and B, without pairs until :meth:`configure` is called."""
 
     def __init__(self, witness: Witness | None = None) -> None:
-        self.wire, self.witness = Wire(), witness or Witness()
+        self.wire = Wire()
+        self.witness = witness or Witness()
         self.arrays = a, b = Array("a", self.wire, self.witness), Array("b", self.wire, self.witness)
-        a.peer, b.peer = b, a
+        a.peer = b
+        b.peer = a
         self.has_split_brain = False
         """Whether the test forces a split brain, in which an epoch may have two committed values."""
 

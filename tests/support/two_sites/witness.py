@@ -38,7 +38,8 @@ class WitnessClient:
     """The ``ActiveActiveWitness`` of one array."""
 
     def __init__(self, witness: Witness, array: _Array) -> None:
-        self._witness, self._array = witness, array
+        self._witness = witness
+        self._array = array
 
     @property
     def is_usable(self) -> bool:

@@ -10,8 +10,11 @@ from tests.support.array_process import ArrayProcess
 from tests.support.disk_user import DiskUser
 from tests.system.ceph.small_ceph import SmallCeph
 
-X, Y = b"x" * 512, b"y" * 512
-REGISTER, RESERVE, PREEMPT_AND_ABORT = 0, 1, 5
+X = b"x" * 512
+Y = b"y" * 512
+REGISTER = 0
+RESERVE = 1
+PREEMPT_AND_ABORT = 5
 RESERVE_6 = b"\x16" + bytes(5)
 
 

@@ -52,7 +52,8 @@ class SmallCeph:
 
     def __init__(self, directory: Path, tree: Path, inside: Sequence[str]) -> None:
         self.directory = directory
-        self.conf, self.keyring = directory / "ceph.conf", directory / "keyring"
+        self.conf = directory / "ceph.conf"
+        self.keyring = directory / "keyring"
         self._inside = inside
         self._libraries = next(tree.glob("usr/lib/*/rados-classes")).parent
         self._daemons: dict[str, subprocess.Popen[bytes]] = {}
@@ -65,14 +66,17 @@ class SmallCeph:
 
     def run(self, *arguments: object) -> str:
         """Run a Ceph command that must succeed, and return its output."""
-        command, environment = [*self._inside, *map(str, arguments)], os.environ | self.variables
+        command = [*self._inside, *map(str, arguments)]
+        environment = os.environ | self.variables
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_COMMAND_SECONDS)
         assert done.returncode == 0, f"{command}: {done.stderr}"
         return done.stdout
 
     def start(self, host: str) -> None:
         """Create and start the cluster, and wait until the pool is usable."""
-        fsid, port, libraries = uuid.uuid4(), free_port(), self._libraries
+        fsid = uuid.uuid4()
+        port = free_port()
+        libraries = self._libraries
         daemons = f"plugin_dir = {libraries}/ceph\nerasure_code_dir = {libraries}/ceph/erasure-code"
         self.conf.write_text(
             _CONF.format(

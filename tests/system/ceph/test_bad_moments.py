@@ -34,7 +34,8 @@ async def gateway_here(gateways: Gateways, tag: int, *, is_exclusive: bool = Fal
 
 async def test_takeover_waits_while_another_client_holds_the_lock(gateways: Gateways) -> None:
     await gateways.start(1)
-    two, other = await gateways.start(2), RbdImage(gateways.name)
+    two = await gateways.start(2)
+    other = RbdImage(gateways.name)
     await other.open()
     gateways.send(2, signal.SIGSTOP)
     await gateways.arrays[1].end_by(signal.SIGTERM)
@@ -52,7 +53,9 @@ async def test_dead_gateway_is_detected_despite_slow_heartbeats(
 ) -> None:
     await gateways.start(1)
     async with gateway_here(gateways, 2) as standby:
-        now, write_beat, beats = membership._now, standby.volume.image.write_heartbeat, list[GatewayHeartbeat]()
+        now = membership._now
+        write_beat = standby.volume.image.write_heartbeat
+        beats: list[GatewayHeartbeat] = []
 
         async def slowly(beat: GatewayHeartbeat) -> None:
             beats.append(beat)
@@ -66,7 +69,8 @@ async def test_dead_gateway_is_detected_despite_slow_heartbeats(
 
 
 async def test_fenced_gateway_does_not_report_a_released_reservation(gateways: Gateways) -> None:
-    one, two = await gateways.start(1), await gateways.start(2)
+    one = await gateways.start(1)
+    two = await gateways.start(2)
     assert await one.write(0, X) == await two.execute(RESERVE_6) == GOOD
     gateways.send(1, signal.SIGSTOP)
     await two.until(GOOD)

@@ -36,7 +36,8 @@ from tests.system.ceph.gateways import Gateways
 from tests.system.ceph.small_ceph import OSDS
 
 pytestmark = pytest.mark.slow
-X, Y = b"x" * 4096, b"y" * 4096
+X = b"x" * 4096
+Y = b"y" * 4096
 OBJECT = 8192
 """Number of 512-byte blocks in a 4 MiB RADOS object."""
 
@@ -97,7 +98,8 @@ async def test_crash_keeps_serial_and_keys_and_rolls_back_a_torn_write(gateways:
 
 
 async def test_unusable_image_gives_one_line_error_and_is_not_written(gateways: Gateways, tmp_path: Path) -> None:
-    ceph, volume = gateways.ceph, gateways.volume
+    ceph = gateways.ceph
+    volume = gateways.volume
 
     def refused(volume: str = "", tag: int = 1) -> str:
         return refusal(*gateways.words(tag, volume))
@@ -138,7 +140,8 @@ async def test_unusable_image_gives_one_line_error_and_is_not_written(gateways: 
 
 
 async def test_full_cluster_rejects_only_writes_that_allocate(gateways: Gateways) -> None:
-    host, fresh = await gateways.start(1), iter(range(OBJECT, 16 * OBJECT, 8))
+    host = await gateways.start(1)
+    fresh = iter(range(OBJECT, 16 * OBJECT, 8))
 
     def set_limits(ratio: float) -> None:
         for limit in ("nearfull", "backfillfull", "full"):
@@ -178,7 +181,8 @@ async def test_stalled_ceph_gives_retryable_error_and_spares_other_volumes(gatew
 
 
 async def test_removed_image_fails_permanently(gateways: Gateways) -> None:
-    host, ceph = await gateways.start(1), gateways.ceph
+    host = await gateways.start(1)
+    ceph = gateways.ceph
     gateways.send(1, signal.SIGSTOP)
     ceph.run("ceph", "osd", "blocklist", "add", ceph.run("rbd", "lock", "ls", gateways.image).split()[-1])
     ceph.run("rbd", "trash", "mv", gateways.image)
@@ -213,7 +217,8 @@ async def test_reads_after_a_pause_wait_for_the_next_heartbeat(
     gateways: Gateways, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """librbd can serve reads of holes from its object map, which Ceph's blocklist does not prevent."""
-    volume, now = await served_here(gateways), membership._now
+    volume = await served_here(gateways)
+    now = membership._now
     try:
         assert not volume.is_stalled
         monkeypatch.setattr(membership, "_now", lambda: now() + membership.MEMBER_TIMEOUT_SECONDS)
@@ -236,7 +241,8 @@ async def test_last_request_of_a_burst_completes(gateways: Gateways) -> None:
 async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gateways, tmp_path: Path) -> None:
     images = {"a": Gateways(gateways.ceph, tmp_path), "b": gateways}
     backends = {site: {"rbd": images[site].image, "ceph_conf": gateways.ceph.conf} for site in sites}
-    arrays, data = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", backends=backends)]), os.urandom(1 << 16)
+    arrays = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", backends=backends)])
+    data = os.urandom(1 << 16)
 
     async def content() -> bytes:
         """Export the image in a thread, because this event loop also relays the replication link."""
@@ -244,7 +250,8 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
 
     await arrays.start()
     try:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await a.write(0, 0, data)
         await b.write(0, 4 * OBJECT, X)  # the initial copy must erase this
         await a.control(0, PairOut.CREATE, PairOption.OVERWRITE)

@@ -28,7 +28,8 @@ from tests.system.ceph.gateways import Gateways
 
 pytestmark = pytest.mark.slow
 OBJECT_BYTES = 4 << 20
-X, Y = b"x" * 4096, b"y" * 4096
+X = b"x" * 4096
+Y = b"y" * 4096
 
 
 async def list_rbd_snapshots(gateways: Gateways) -> list[str]:
@@ -48,13 +49,15 @@ async def test_changes_restore_and_space_are_right_and_a_removed_snapshot_is_nev
     monkeypatch.setattr(rbd_snapshots, "_POLL_SECONDS", 0.1)
     monkeypatch.setattr(rbd_snapshots, "CREATE_TIMEOUT_SECONDS", SECONDS)
     volume = (await Gateway.open(gateways.name, GatewayMember("1", [1], {}), 512, is_exclusive=True)).volume
-    files, snapshots = FakeSideFiles(Power(0)), ArraySnapshots(FakeCatalog(Power(0)), lambda: 0, asyncio.sleep)
+    files = FakeSideFiles(Power(0))
+    snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0, asyncio.sleep)
     rbd = RbdSnapshots(volume, files, has_durable_catalog=True)
     try:
         await snapshots.attach("disk", volume, files, native=rbd)
         for index in range(4):
             await volume.write(index * OBJECT_BYTES, X + X)
-        before, number = await volume.read(0, 6 * OBJECT_BYTES), await snapshots.create(["disk"], "disk", "one")
+        before = await volume.read(0, 6 * OBJECT_BYTES)
+        number = await snapshots.create(["disk"], "disk", "one")
         await volume.write(512, Y)  # an overwrite
         await volume.unmap(OBJECT_BYTES, OBJECT_BYTES)  # removes an object
         await volume.unmap(2 * OBJECT_BYTES + 4096, OBJECT_BYTES - 4096)  # truncates one
@@ -96,7 +99,8 @@ async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: G
 
     await arrays.start()
     try:
-        a, b = arrays.a, arrays.b
+        a = arrays.a
+        b = arrays.b
         await arrays.create()
         await a.write(0, 0, X)
         await succeed(b.state, "snapshot", "create", "data", "one")
@@ -129,8 +133,10 @@ async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: G
 async def test_snapshot_of_a_shared_image_survives_a_failover_but_not_a_sanitize(
     gateways: Gateways, tmp_path: Path
 ) -> None:
-    state, name = tmp_path / "state", "volume0"
-    one, two = await gateways.start(1, "--state-dir", str(state)), await gateways.start(2)
+    state = tmp_path / "state"
+    name = "volume0"
+    one = await gateways.start(1, "--state-dir", str(state))
+    two = await gateways.start(2)
     assert await one.write(0, X) == GOOD
     await succeed(state, "snapshot", "create", name, "one")
     assert (await cli(gateways.arrays[2].port, "volume", "activate", "0"))[0] == 0

@@ -17,7 +17,8 @@ from tests.support.pair_of_arrays import read_cdb
 from tests.system.ceph.gateways import PREEMPT_AND_ABORT, REGISTER, RESERVE, RESERVE_6, Gateways, X, Y
 
 pytestmark = pytest.mark.slow
-OPTIMIZED, STANDS_BY = 0, 2
+OPTIMIZED = 0
+STANDS_BY = 2
 
 
 async def set_active(host: DiskUser, group: int) -> None:
@@ -25,7 +26,8 @@ async def set_active(host: DiskUser, group: int) -> None:
 
 
 async def test_gateways_present_one_lu_with_active_and_standby_paths(gateways: Gateways) -> None:
-    one, two = await gateways.start(1), await gateways.start(2)
+    one = await gateways.start(1)
+    two = await gateways.start(2)
     assert await one.serial() == await two.serial()
     assert (await one.write(0, X), await two.write(0, Y), await two.execute(bytes(6))) == (GOOD, STANDBY, STANDBY)
     assert await two.groups() == {1: OPTIMIZED, 2: STANDS_BY}
@@ -41,11 +43,9 @@ async def test_gateways_present_one_lu_with_active_and_standby_paths(gateways: G
 
 
 async def test_switching_gateways_under_io_loses_no_write(gateways: Gateways) -> None:
-    paths, lbas, acked = (
-        [await gateways.start(1), await gateways.start(2)],
-        itertools.count(),
-        dict[int, float](),
-    )
+    paths = [await gateways.start(1), await gateways.start(2)]
+    lbas = itertools.count()
+    acked: dict[int, float] = {}
     moving = True
 
     async def write() -> None:
@@ -75,7 +75,8 @@ async def test_switching_gateways_under_io_loses_no_write(gateways: Gateways) ->
 
 @pytest.mark.parametrize("fate", [signal.SIGKILL, signal.SIGSTOP], ids=lambda fate: fate.name)
 async def test_the_standby_takes_over_with_the_reservations(fate: signal.Signals, gateways: Gateways) -> None:
-    one, two = await gateways.start(1), await gateways.start(2)
+    one = await gateways.start(1)
+    two = await gateways.start(2)
     unregistered = await gateways.user(2, "stranger")
     assert await one.reserve_out(REGISTER, 0, 1) == await two.reserve_out(REGISTER, 0, 2) == GOOD
     assert await one.reserve_out(RESERVE, 1) == await one.write(0, X) == GOOD
@@ -88,7 +89,8 @@ async def test_the_standby_takes_over_with_the_reservations(fate: signal.Signals
 
 
 async def test_resumed_gateway_neither_writes_nor_returns_stale_data(gateways: Gateways) -> None:
-    one, two = await gateways.start(1), await gateways.start(2)
+    one = await gateways.start(1)
+    two = await gateways.start(2)
     assert await one.write(0, X) == GOOD
     gateways.send(1, signal.SIGSTOP)
     await two.until(GOOD)
@@ -111,7 +113,8 @@ async def test_resumed_gateway_neither_writes_nor_returns_stale_data(gateways: G
 
 
 async def test_a_host_is_fenced_through_the_standby(gateways: Gateways) -> None:
-    one, two = await gateways.start(1), await gateways.start(2)
+    one = await gateways.start(1)
+    two = await gateways.start(2)
     for _ in range(10):
         assert set(await asyncio.gather(one.reserve_out(REGISTER, 0, 1), two.reserve_out(REGISTER, 0, 2))) == {GOOD}
         assert await one.reserve_out(RESERVE, 1) == await one.write(0, X) == GOOD
@@ -121,7 +124,8 @@ async def test_a_host_is_fenced_through_the_standby(gateways: Gateways) -> None:
 
 
 async def test_fencing_is_not_confirmed_while_a_frozen_gateway_could_write(gateways: Gateways) -> None:
-    one, two = await gateways.start(1), await gateways.start(2)
+    one = await gateways.start(1)
+    two = await gateways.start(2)
     assert await one.reserve_out(REGISTER, 0, 1) == await two.reserve_out(REGISTER, 0, 2) == GOOD
     gateways.send(1, signal.SIGSTOP)
     assert await two.reserve_out(PREEMPT_AND_ABORT, 2, 1) == GOOD
@@ -144,7 +148,8 @@ async def test_concurrent_reserve_has_one_winner_until_its_gateway_or_session_is
 
 
 async def test_stop_state_and_sanitize_carry_over_to_the_other_gateway(gateways: Gateways) -> None:
-    one, two = await gateways.start(1, "--background-rate", "1M"), await gateways.start(2)
+    one = await gateways.start(1, "--background-rate", "1M")
+    two = await gateways.start(2)
     assert await two.execute(b"\x1b" + bytes(5)) == GOOD  # STOP
     assert await one.write(0, X) == (2, 0x0402)
     assert await one.execute(b"\x1b\0\0\0\1\0") == GOOD
@@ -162,7 +167,8 @@ async def test_stop_state_and_sanitize_carry_over_to_the_other_gateway(gateways:
 
 
 async def test_reserve_lost_with_a_frozen_gateway_raises_unit_attention(gateways: Gateways) -> None:
-    one, two = await gateways.start(1), await gateways.start(2)
+    one = await gateways.start(1)
+    two = await gateways.start(2)
     assert await one.execute(RESERVE_6) == GOOD
     gateways.send(1, signal.SIGSTOP)
     await two.until(GOOD)

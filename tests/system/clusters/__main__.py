@@ -44,7 +44,8 @@ class Runs:
                     if cluster is None or cell[0] != name:
                         if cluster is not None:
                             await cluster.stop()
-                        cluster, name = None, cell[0]
+                        cluster = None
+                        name = cell[0]
                         cluster = await self._start(name)
                     outcome = await suffer(cluster, cell[1])
                 except (AssertionError, ProcessFailed, StepFailed, WaitTimeout) as error:
@@ -69,7 +70,8 @@ class Runs:
 
 
 async def _run(options: argparse.Namespace, directory: Path) -> int:
-    clusters, faults = options.cluster or KINDS, options.fault or FAULTS
+    clusters = options.cluster or KINDS
+    faults = options.fault or FAULTS
     cells = [(cluster, fault) for cluster in clusters for _ in range(options.runs) for fault in faults]
     cells = [(cluster, fault) for cluster, fault in cells if can_suffer(KINDS[cluster], fault)]
     with ExitStack() as stack:

@@ -172,17 +172,20 @@ async def suffer(cluster: Cluster, fault: str) -> Outcome:
     await cluster.move_p_vol(p_vol)
     must_keep = fault in _KEEP_RESERVATIONS and "FENCING" in cluster.kind.settings
     reservations = await cluster.hosts[p_vol].reservations() if must_keep else None
-    began, moves = time.time(), _count_moves(cluster)
+    began = time.time()
+    moves = _count_moves(cluster)
     await FAULTS[fault](cluster, p_vol, 1 - p_vol)
     await _until_settled(cluster, began)
-    ended, after = time.time(), cluster.active()
+    ended = time.time()
+    after = cluster.active()
     restarted = await cluster.repair()
     if reservations is not None:
         found = await cluster.hosts[p_vol].reservations()
         assert "Reservation holder" in found and found == reservations, f"reservations were {reservations}, are {found}"
     moves = _count_moves(cluster) - moves
     assert moves <= 1 or fault == _CONTESTED, f"the LU moved {moves} times between the gateways"
-    records, served = cluster.acknowledged(), [service for service in cluster.kind.services if service & after]
+    records = cluster.acknowledged()
+    served = [service for service in cluster.kind.services if service & after]
     outcome = Outcome(before, after, restarted, _longest(records, served, began, ended))
     outcome.seconds_mending = _longest(records, served, ended, time.time())
     await _check_records(cluster, outcome, began)
@@ -197,7 +200,8 @@ async def _until_settled(cluster: Cluster, began: float) -> None:
     """Wait until a service runs steadily, or until the cluster's ``timeout_seconds`` have passed."""
     while True:
         await asyncio.sleep(_POLL_SECONDS)
-        now, records = time.time(), cluster.acknowledged()
+        now = time.time()
+        records = cluster.acknowledged()
         calm = active(records, now) and active(records, now - _CALM_SECONDS)
         if now > began + (_WATCH_SECONDS if calm else cluster.kind.timeout_seconds):
             return

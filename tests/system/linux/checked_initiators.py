@@ -86,7 +86,8 @@ async def test_ipxe_boots(
     with start_array(chap=chap) as array:
         array.device().send("2A 00 00000000 00 0001 00", write=BOOT_SECTOR)
         credentials = f"set username {chap[0]}\nset password {chap[1]}\n" if chap else ""
-        script, port = tmp_path / "script", array.address.split(":")[1]
+        script = tmp_path / "script"
+        port = array.address.split(":")[1]
         disk = f"iscsi:10.0.2.2::{port}:0:{array.iqn}"
         script.write_text(f"#!ipxe\ndhcp\n{credentials}sanhook {disk}\nsleep 6\nsanboot\n")
         boot = run_tool(
@@ -112,7 +113,8 @@ async def test_ovmf_copies_a_file(
     await run_tool("mmd", "-i", str(disk), "::EFI", "::EFI/BOOT")
     await run_tool("mcopy", "-i", str(disk), str(firmware / SHELL), "::EFI/BOOT/BOOTX64.EFI")
     with start_array(f"file={disk}", chap=chap, login=SMALL_BURSTS) as array:
-        ovmf, port = firmware / "usr/share/OVMF", int(array.address.split(":")[1])
+        ovmf = firmware / "usr/share/OVMF"
+        port = int(array.address.split(":")[1])
         variables.write_bytes(add_iscsi_attempt((ovmf / "OVMF_VARS_4M.fd").read_bytes(), array.iqn, port, chap))
         await run_tool(
             require_tool("qemu-system-x86_64"), *QEMU_OPTIONS,

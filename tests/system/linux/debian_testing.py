@@ -75,7 +75,8 @@ def _fetch(home: Path, packages: Sequence[str]) -> None:
     """Download and unpack the root file system and the kernel, and create ``home`` atomically."""
     with tempfile.TemporaryDirectory(dir=home.parent, prefix="fetch-") as scratch:
         work = Path(scratch)
-        apt, root = apt_of("testing", work), work / "root"
+        apt = apt_of("testing", work)
+        root = work / "root"
         kernel = [name for name in with_dependencies(apt, ["linux-image-amd64"]) if name.startswith("linux-")]
         unpack(apt, sorted({*with_dependencies(apt, packages), *kernel}), root)
         (modules,) = (root / "usr/lib/modules").iterdir()

@@ -31,7 +31,8 @@ class FailingDisk:
 @contextmanager
 def failing_disk(parent: Path, size_bytes: int = 16 << 20) -> Iterator[FailingDisk]:
     """Mount a failing disk under ``parent`` for the duration of the block."""
-    tmpfs, disk = parent / "tmpfs", parent / "disk"
+    tmpfs = parent / "tmpfs"
+    disk = parent / "disk"
     image = tmpfs / "image"
     tmpfs.mkdir()
     disk.mkdir()

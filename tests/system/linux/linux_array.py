@@ -18,7 +18,9 @@ HOST_SECRET = "a-secret-of-16-b"
 ARRAY_SECRET = "another-secret-1"
 
 # LUNs
-DATA, BLOCKS_4096, GROWING = 0, 1, 2
+DATA = 0
+BLOCKS_4096 = 1
+GROWING = 2
 UNITS = 3
 SMALL_BYTES = 64 << 20
 """Initial size of the volume "growing"."""

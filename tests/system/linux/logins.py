@@ -11,7 +11,8 @@ CHAP = (
     f"node.session.auth.password={HOST_SECRET}",
 )
 MUTUAL = (*CHAP, "node.session.auth.username_in=array", f"node.session.auth.password_in={ARRAY_SECRET}")
-HEADER, DATA_DIGEST = "node.conn[0].iscsi.HeaderDigest=CRC32C", "node.conn[0].iscsi.DataDigest=CRC32C"
+HEADER = "node.conn[0].iscsi.HeaderDigest=CRC32C"
+DATA_DIGEST = "node.conn[0].iscsi.DataDigest=CRC32C"
 LOGINS = {
     "plain": ("plain", ()),
     "header digest": ("plain", (HEADER,)),

@@ -13,7 +13,8 @@ from target.harness.processes import READY_SECONDS
 from target.harness.waiting import wait_until
 from tests.system.linux.network import HOST_ADDRESS, Network
 
-PAIR, DATA_PAIR = "quorum0", "data0"
+PAIR = "quorum0"
+DATA_PAIR = "data0"
 TARGETS = ("iqn.2026-11.org.pairvol:site-a", "iqn.2026-11.org.pairvol:site-b")
 _PAIRS = PairSpec(PAIR, "16MiB", fence="data", quorum=True), PairSpec(DATA_PAIR, "64MiB")
 _PORTS = (3360, 3370)

@@ -97,7 +97,8 @@ class Timeline:
     """The Unix times, to within one poll, of each acknowledged commit and of the end of each transfer."""
 
     def __init__(self, host: HostMachine, vault: ArrayMachine) -> None:
-        self._file, self._vault = host.share / "commits", vault
+        self._file = host.share / "commits"
+        self._vault = vault
         self.commits: list[float] = []
         self.points: list[float] = []
 
@@ -133,7 +134,8 @@ async def recover_database(host: HostMachine) -> int:
 async def test_promoted_database_is_intact_and_lacks_at_most_an_interval_and_a_transfer(
     guest: Guest, second_guest: Guest, network: Network, linux_directory: Path
 ) -> None:
-    host, successor = HostMachine(guest, linux_directory), HostMachine(second_guest, linux_directory)
+    host = HostMachine(guest, linux_directory)
+    successor = HostMachine(second_guest, linux_directory)
     async with AsyncExitStack() as stack:
         witness, token = await start_witness("192.0.2.3", network, linux_directory)
         stack.push_async_callback(witness.kill)
@@ -157,7 +159,8 @@ async def test_promoted_database_is_intact_and_lacks_at_most_an_interval_and_a_t
         lost = timeline.commits[await recover_database(successor) :]
 
     # The loss includes the transfer that was cut off, which may already have taken longer than the one before it.
-    lost_seconds, transfer_seconds = destroyed_at - lost[0], timeline.points[-1] - point["created_at"]
+    lost_seconds = destroyed_at - lost[0]
+    transfer_seconds = timeline.points[-1] - point["created_at"]
     cut_off_seconds = destroyed_at % INTERVAL_SECONDS
     print(
         f"\nlost {len(lost)} of {len(timeline.commits)} commits, those of the last {lost_seconds:.1f} s;"

@@ -15,8 +15,10 @@ import struct
 import sys
 from pathlib import Path
 
-BLOCKS, BLOCK_BYTES = 8, 512
-_SG_IO, _SG_DXFER_FROM_DEV = 0x2285, -3
+BLOCKS = 8
+BLOCK_BYTES = 512
+_SG_IO = 0x2285
+_SG_DXFER_FROM_DEV = -3
 _SG_IO_HDR = struct.Struct("iiBBHIPPPIIiPBBBBHHiII0P")
 """struct sg_io_hdr of <scsi/sg.h>."""
 
@@ -28,7 +30,8 @@ def _address(buffer: mmap.mmap) -> int:
 def read_with_sg_io(sysfs: Path, lba: int, data: mmap.mmap) -> dict[str, object]:
     """Send READ(10) to the disk's sg device, because a block device raises the timeout to at least 7 s."""
     timeout_seconds = int((sysfs / "timeout").read_text())
-    cdb, sense = mmap.mmap(-1, 10), mmap.mmap(-1, 32)
+    cdb = mmap.mmap(-1, 10)
+    sense = mmap.mmap(-1, 32)
     cdb.write(struct.pack(">BxIxHx", 0x28, lba, BLOCKS))
     request = (ord("S"), _SG_DXFER_FROM_DEV, len(cdb), len(sense), 0, len(data), *map(_address, (data, cdb, sense)))
     header = bytearray(_SG_IO_HDR.pack(*request, 1000 * timeout_seconds, *[0] * 12))

@@ -123,7 +123,8 @@ async def start_machines(files: GuestFiles, directory: Path, cleanup: AsyncExitS
     cleanup.push_async_callback(network.stop)
     witness, token = await start_witness("192.0.2.9", network, directory)
     cleanup.push_async_callback(witness.kill)
-    arrays, hosts = {}, {}
+    arrays = {}
+    hosts = {}
     for site, address in _ADDRESSES.items():
         arrays[site] = await ArrayMachine.plug_in(site, address, network, directory)
         cleanup.push_async_callback(arrays[site].stop)

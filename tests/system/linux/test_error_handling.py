@@ -21,8 +21,10 @@ BAD_LBA = 0x1234
 LBA = BAD_LBA - 4
 """The first of the eight blocks that the guest reads."""
 READ_BYTES = 4096
-SHORT_TIMEOUT_SECONDS, DEFAULT_TIMEOUT_SECONDS = 1, 30
-DID_TIME_OUT, DID_ABORT = 3, 5
+SHORT_TIMEOUT_SECONDS = 1
+DEFAULT_TIMEOUT_SECONDS = 30
+DID_TIME_OUT = 3
+DID_ABORT = 5
 
 Result = dict[str, object]
 """The result of one read; see ``read_probe.py``."""
@@ -83,7 +85,8 @@ def ready_after(unit_attention: str) -> list[str]:
     return [f"TEST UNIT READY: {unit_attention}", "TEST UNIT READY: GOOD"]
 
 
-BUSY, LOST = "busy,on=read,times=1", "ignore,on=read,times=1"
+BUSY = "busy,on=read,times=1"
+LOST = "ignore,on=read,times=1"
 RETRY_IS_LOST = ["READ(10): BUSY", "READ(10): no response"]
 LADDER = {
     "retry": ([BUSY], ["READ(10): BUSY"]),

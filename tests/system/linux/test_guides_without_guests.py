@@ -141,7 +141,8 @@ async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites
 
 
 async def test_takeover_split_brain_and_failback(sites: Sites) -> None:
-    berlin, paris = sites.machines["berlin"].array, sites.machines["paris"].array
+    berlin = sites.machines["berlin"].array
+    paris = sites.machines["paris"].array
     await sites.follow("running-two-sites", "Set up two sites")
     await sites.run(Command("berlin", "pairvol volume set db --active-passive --force"))
     await sites.until_health("berlin", "HEALTHY")

@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 WHERE = {"TARGET": TARGET, "PORTAL": PORTAL}
 
 
-UNAUTHORIZED, GAVE_UP = "login failed due to authorization failure", "non-retryable iSCSI login failure"
+UNAUTHORIZED = "login failed due to authorization failure"
+GAVE_UP = "non-retryable iSCSI login failure"
 REFUSED = {
     "without CHAP": ("chap", (), UNAUTHORIZED),
     "with a wrong secret": ("chap", (*CHAP[:-1], "node.session.auth.password=wrong-secret-16b"), UNAUTHORIZED),

@@ -26,7 +26,8 @@ from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import GOOD, RESERVE_6
 from tests.system.systemd.machine import SOURCE, TIMEOUT_SECONDS, USER, Machine
 
-ARRAY, SHIM = "pairvol", "pairvol-shim"
+ARRAY = "pairvol"
+SHIM = "pairvol-shim"
 VOLUME = '[[volumes]]\nname = "data"\nsize = "16MiB"\n'
 CHAP_RULE = '[[access]]\nchap_user = "host"\nchap_secret_file = "$CREDENTIALS_DIRECTORY/chap"\n'
 HOST = "iqn.2026-11.org.example:host"
@@ -409,7 +410,8 @@ async def test_accepted_reload_is_in_force_when_systemctl_returns(machine: Machi
 async def test_refused_reload_fails_and_keeps_the_old_configuration(machine: Machine, port: int) -> None:
     configure(machine, port)
     machine.run(f"systemctl start {ARRAY}")
-    pid, two_volumes = machine.show(ARRAY, "MainPID"), VOLUME + VOLUME.replace("data", "more")
+    pid = machine.show(ARRAY, "MainPID")
+    two_volumes = VOLUME + VOLUME.replace("data", "more")
     for sections, reason in (
         (two_volumes + "[", "not TOML"),
         (two_volumes + '[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:0"]', "portal group 2 cannot be added"),

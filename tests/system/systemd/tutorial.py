@@ -71,7 +71,8 @@ class Reader:
         script = re.sub(r"\b[A-Z]+_TOKEN\b", lambda _: self.output.split()[-1], command)
         if command.startswith("pairvol serve"):  # the reader presses Ctrl-C
             script = f"timeout --foreground --preserve-status --signal=INT 10 {script}"
-        started, is_online = time.monotonic(), "scripts/install" in command
+        started = time.monotonic()
+        is_online = "scripts/install" in command
         result = self.machines[name].attempt(f"cd {SOURCE}; {script}", user=USER, is_online=is_online)
         self.output = result.stdout
         print(f"{name}$ {command}    # {time.monotonic() - started:.0f} s\n{result.stdout}{result.stderr}", end="")
@@ -157,7 +158,8 @@ async def wait_until_healthy(machine: Machine) -> None:
 
 
 async def test_tutorial_survives_a_failover_and_a_reboot(reader: Reader, attach_loop: AttachLoop) -> None:
-    berlin, paris = reader.machines["berlin"], reader.machines["paris"]
+    berlin = reader.machines["berlin"]
+    paris = reader.machines["paris"]
     for heading in ("Install", "Serve one disk", "Set up two sites", "Add a volume and a host"):
         await reader.follow(heading)
     assert len(reader.typed) <= MAX_SETUP_COMMANDS
@@ -191,7 +193,8 @@ async def test_tutorial_survives_a_failover_and_a_reboot(reader: Reader, attach_
 
 async def check_late_disks(reader: Reader, host: Host, device: Path) -> None:
     """Put a volume on a device and on a mount, as the installation page shows. Both appear late after a reboot."""
-    berlin, paris = reader.machines["berlin"], reader.machines["paris"]
+    berlin = reader.machines["berlin"]
+    paris = reader.machines["paris"]
 
     def attach_disks() -> None:
         berlin.run(f"mkdir /dev/vg0; mknod -m 600 /dev/vg0/late b 7 {device.name.removeprefix('loop')}")

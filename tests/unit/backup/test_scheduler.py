@@ -22,7 +22,8 @@ def make_array(source: Bench) -> MagicMock:
     """Return a stand-in for an array without a peer, which serves the volume of ``source``."""
     config = MagicMock(pending=None, encrypted=False, rbd=None, backup="", block_length=512)
     volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, check_responds=AsyncMock())
-    volume.name, volume.unit = "v", MagicMock(volume=source.volume, is_restoring=False, offline=None)
+    volume.name = "v"
+    volume.unit = MagicMock(volume=source.volume, is_restoring=False, offline=None)
     volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamp=AsyncMock())
     volumes.__getitem__.return_value = volume
     return MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None, config=MagicMock(peer_site_name="berlin"))
@@ -32,7 +33,8 @@ class Site:
     """One schedule of ``kind``, whose results are the snapshots of ``results``. ``offset`` sets the site's clock."""
 
     def __init__(self, bench: VaultBench, kind: str) -> None:
-        self.bench, self.offset = bench, _START
+        self.bench = bench
+        self.offset = _START
         self.results = bench.target if kind == "backup" else bench.source
         self._catalog = MagicMock()
         self._catalog.version.catalog = SimpleNamespace(

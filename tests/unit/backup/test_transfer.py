@@ -37,7 +37,8 @@ async def test_snapshot_of_a_transfer_is_deleted_after_a_catalog_error(bench: Va
 
 
 async def test_data_that_differs_from_its_digest_is_not_restored(bench: VaultBench) -> None:
-    point, read = await bench.back_up(), bench.vault.handlers[READ]
+    point = await bench.back_up()
+    read = bench.vault.handlers[READ]
 
     async def damage_and_read(request: RegionsRequest) -> object:
         await flip_bit(bench.target.disk, 0)
@@ -49,7 +50,8 @@ async def test_data_that_differs_from_its_digest_is_not_restored(bench: VaultBen
 
 
 async def test_reported_damage_is_repaired_before_the_vault_has_verified_it(bench: VaultBench) -> None:
-    point, disk = await bench.back_up(), bench.target.disk
+    point = await bench.back_up()
+    disk = bench.target.disk
     await flip_bit(disk, 0)
     with pytest.raises(UserError, match="is damaged"):
         await bench.restore(point)
@@ -63,7 +65,8 @@ async def test_reported_damage_is_repaired_before_the_vault_has_verified_it(benc
 
 
 async def test_damage_in_a_deleted_point_reaches_only_the_points_that_share_the_region(bench: VaultBench) -> None:
-    target, contents = bench.target, []
+    target = bench.target
+    contents = []
     for number, region in enumerate((0, 0, 1, 1, 0), 1):  # the points 2 to 4 share region 0, in the file of point 4
         bench.clock = partial(float, number)
         await bench.source.volume.write(region * REGION_BYTES, block(number))

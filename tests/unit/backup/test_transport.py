@@ -33,7 +33,8 @@ from target.network.certificates import generate_service_certificate
 from target.network.tls import create_context
 from tests.support.vault_bench import VaultBench
 
-_SECRET, _MAX_CLIENTS = b"secret", 40
+_SECRET = b"secret"
+_MAX_CLIENTS = 40
 
 
 def frame(value: object) -> bytes:
@@ -52,7 +53,8 @@ class Listener:
         fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(made.certificate))
         self.token = VaultToken(Address("127.0.0.1", free_port()), fingerprint, _SECRET)
         self.server = VaultServer(bench.vault, create_context(is_server=True, own=made), _SECRET)
-        self.client, self.disk = VaultClient(self.token), bench.target.disk
+        self.client = VaultClient(self.token)
+        self.disk = bench.target.disk
         self.writers: list[asyncio.StreamWriter] = []
 
     async def send(self, data: bytes) -> asyncio.StreamReader:
@@ -197,7 +199,8 @@ async def test_requests_behind_a_slow_one_outlast_the_silence_timeout(listener: 
 
 async def test_wait_behind_other_requests_does_not_count_for_the_request_timeout(listener: Listener) -> None:
     link = LinkProxy(listener.token.address)
-    link.bytes_per_second, token = 10 * REGION_BYTES, replace(listener.token, address=Address(*await link.listen()))
+    token = replace(listener.token, address=Address(*await link.listen()))
+    link.bytes_per_second = 10 * REGION_BYTES
     with patch.multiple(transport, CONNECTIONS_PER_POOL=1, REQUEST_TIMEOUT_SECONDS=1), VaultClient(token) as client:
         await asyncio.gather(*(client.call(READ, READ_REQUEST) for _ in range(15)))
     await link.close()

@@ -24,19 +24,26 @@ from target.volumes.network_volume import DoneCallback
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 
 SIZE_BYTES = 4096
-ZEROS, X, Y = bytes(512), b"x" * 512, b"y" * 512
+ZEROS = bytes(512)
+X = b"x" * 512
+Y = b"y" * 512
 
 
 class FakeImage:
     """The part of ``RbdImage`` that snapshots use. Creations and probes wait for their events."""
 
-    name, volume_id, size_bytes, object_bytes = ImageName("rbd/disk"), "1", SIZE_BYTES, 8
+    name = ImageName("rbd/disk")
+    volume_id = "1"
+    size_bytes = SIZE_BYTES
+    object_bytes = 8
 
     def __init__(self) -> None:
         self.data = bytearray(SIZE_BYTES)
         self.snapshots: dict[str, bytes] = {}
         self.is_full: Callable[[], bool] = lambda: False
-        self.is_creating, self.may_create, self.has_monitor = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.is_creating = asyncio.Event()
+        self.may_create = asyncio.Event()
+        self.has_monitor = asyncio.Event()
         self.may_create.set()
         self.has_monitor.set()
 
@@ -86,8 +93,11 @@ class Site:
     """An array with the RBD volume ``disk`` and the copy-before-write volume ``file``."""
 
     def __init__(self) -> None:
-        self.image, self.power, self.clock = FakeImage(), Power(0), count()
-        self.catalog, self.side_files = FakeCatalog(self.power), FakeSideFiles(self.power)
+        self.image = FakeImage()
+        self.power = Power(0)
+        self.clock = count()
+        self.catalog = FakeCatalog(self.power)
+        self.side_files = FakeSideFiles(self.power)
 
     async def start(self, *, is_shared: bool = False, has_durable_catalog: bool = True) -> None:
         self.backing = RbdVolume(cast(RbdImage, self.image), 512, lambda: asyncio.sleep(0), is_shared=is_shared)
@@ -178,7 +188,8 @@ async def test_restart_removes_leftovers_but_no_unknown_snapshot(site: Site, sta
 
 @pytest.mark.parametrize("noticed_by", ["read", "list_changes", "poll", "start"])
 async def test_snapshot_removed_with_rbd_becomes_invalid(site: Site, noticed_by: str) -> None:
-    lost, kept = await site.create(), await site.create("two")
+    lost = await site.create()
+    kept = await site.create("two")
     del site.image.snapshots[format_rbd_name(site.catalog.records[lost, "disk"])]
     if noticed_by == "start":
         await site.stop()

@@ -5,7 +5,9 @@ import pytest
 from tests.chaos.pairs.blocks import VolumeBlocks, decode, encode
 from tests.chaos.pairs.volumes import BLOCK
 
-LUN, WRITER, OTHER = 1, 2, 3
+LUN = 1
+WRITER = 2
+OTHER = 3
 LBAS = range(4, 6)
 
 

@@ -11,7 +11,10 @@ def op(kind: Kind, value: int, began: float, ended: float, expected: int = -1) -
     return Operation("host", kind, value, expected, began, ended)
 
 
-READ, WRITE, SWAP, MISCOMPARE = Kind.READ, Kind.WRITE, Kind.SWAP, Kind.MISCOMPARE
+READ = Kind.READ
+WRITE = Kind.WRITE
+SWAP = Kind.SWAP
+MISCOMPARE = Kind.MISCOMPARE
 
 POSSIBLE = {
     "read before any write": [op(READ, 0, 1, 2)],

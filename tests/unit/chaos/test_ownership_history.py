@@ -4,9 +4,14 @@ import pytest
 
 from tests.chaos.pairs.ownership_history import Answer, OwnershipHistory, Request, TooUncertain
 
-RESERVE, RELEASE, WRITE = Request.RESERVE, Request.RELEASE, Request.WRITE
-SPLIT, RESYNC = Request.SPLIT, Request.RESYNC
-DONE, REFUSED, UNKNOWN = Answer.DONE, Answer.REFUSED, Answer.UNKNOWN
+RESERVE = Request.RESERVE
+RELEASE = Request.RELEASE
+WRITE = Request.WRITE
+SPLIT = Request.SPLIT
+RESYNC = Request.RESYNC
+DONE = Answer.DONE
+REFUSED = Answer.REFUSED
+UNKNOWN = Answer.UNKNOWN
 
 
 class SequentialHistory(OwnershipHistory):
@@ -24,7 +29,8 @@ def armed() -> SequentialHistory:
 
 
 def test_race_with_one_winner_is_accepted(armed: SequentialHistory) -> None:
-    a, b = armed.begin(RESERVE, "a"), armed.begin(RESERVE, "b")
+    a = armed.begin(RESERVE, "a")
+    b = armed.begin(RESERVE, "b")
     assert armed.end(b, RESERVE, "b", REFUSED) == ""
     assert armed.end(a, RESERVE, "a", DONE) == ""
     assert armed("a", WRITE) == armed("a", RESERVE) == ""
@@ -32,7 +38,8 @@ def test_race_with_one_winner_is_accepted(armed: SequentialHistory) -> None:
 
 
 def test_race_with_two_winners_is_rejected(armed: SequentialHistory) -> None:
-    a, b = armed.begin(RESERVE, "a"), armed.begin(RESERVE, "b")
+    a = armed.begin(RESERVE, "a")
+    b = armed.begin(RESERVE, "b")
     assert armed.end(b, RESERVE, "b", DONE) == ""
     assert "a: RESERVE answered DONE, but: owner b" in armed.end(a, RESERVE, "a", DONE)
 

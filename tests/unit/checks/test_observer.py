@@ -40,7 +40,8 @@ def observe(*exchange: pdus.Pdu, seconds: float = REPLY_SECONDS) -> CheckResults
     """Observe the PDUs of both sides in small pieces, and end the connection ``seconds`` later."""
     observer = ConnectionObserver(results := CheckResults(), lambda lun: DISK, 1)
     for pdu in exchange:
-        feed, data = observer.observe_target if pdu.opcode & 0x20 else observer.observe_initiator, encode(pdu)
+        feed = observer.observe_target if pdu.opcode & 0x20 else observer.observe_initiator
+        data = encode(pdu)
         for at in range(0, len(data), 7):
             feed(data[at : at + 7], 0)
     observer.close(seconds)
@@ -122,7 +123,8 @@ _REQUESTS = st.one_of(
 @examples(1000)
 @given(st.just(encode(LOGIN)) | damaged(_LOGINS), st.lists(damaged(_REQUESTS) | st.binary(max_size=99), max_size=12))
 def test_no_input_makes_the_observer_raise_or_touch_the_receive_buffer(login: bytes, requests: list[bytes]) -> None:
-    driver, observer = Driver(good), ConnectionObserver(CheckResults(), lambda lun: DISK, 1)
+    driver = Driver(good)
+    observer = ConnectionObserver(CheckResults(), lambda lun: DISK, 1)
     for data in (login, *requests):
         observer.observe_initiator(memoryview(buffer := bytearray(data)), 0)
         assert buffer == data

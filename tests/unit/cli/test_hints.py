@@ -10,7 +10,8 @@ from target.pair_control.hints import resync_hint
 from tests.support.two_sites.array import SERIALS
 from tests.support.two_sites.pairs import Pair
 
-P, S = SERIALS["a"], SERIALS["b"]
+P = SERIALS["a"]
+S = SERIALS["b"]
 SOME = ((), (P,), (S,), (P, S))
 
 

@@ -134,7 +134,8 @@ async def test_pair_that_a_group_takeover_has_left_is_taken_over_alone(
     s_vol = replace(unit(0, connected=False).status, role=PairRole.S_VOL, is_active_active=True)
     units = [PairUnit(lun, replace(s_vol, pair_name=name)) for lun, name in enumerate(("db", "joining"))]
     array = FakeArray(refusals, statuses={0: replace(s_vol, role=PairRole.P_VOL, epoch=9), 1: s_vol})
-    report, sent_before_wait = Reporter("takeover", lambda line: None), list[int]()
+    report = Reporter("takeover", lambda line: None)
+    sent_before_wait: list[int] = []
 
     async def wait_for_restore() -> None:
         sent_before_wait.append(len(array.commands))
@@ -186,7 +187,8 @@ async def test_only_the_named_pairs_are_queried(name: str, luns: list[int]) -> N
 
 
 def test_resync_is_a_loss_if_its_target_has_not_reported_its_writes() -> None:
-    command, unwritten = PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL), {P_VOL.pair_name: ReplicaUsage()}
+    command = PairControlOut(PairOut.RESYNC, PairOption.GOOD_P_VOL)
+    unwritten = {P_VOL.pair_name: ReplicaUsage()}
     assert not plan_change(command, P_VOL, PairUsage(unwritten, unwritten)).losses
     (loss,) = plan_change(command, P_VOL, PairUsage(unwritten, {})).losses
     assert loss.text.startswith("any writes")

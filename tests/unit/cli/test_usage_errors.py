@@ -19,7 +19,8 @@ def explain(*words: str) -> str:
 
 @pytest.mark.parametrize("command", load_commands(), ids=lambda command: command.name)
 def test_missing_and_malformed_values_have_a_fix(command: Command) -> None:
-    parser, words = argparse.ArgumentParser(), command.name.split()
+    parser = argparse.ArgumentParser()
+    words = command.name.split()
     command.declare(parser)
     if any(action.required for action in parser._actions):
         assert "; add " in explain(*words)

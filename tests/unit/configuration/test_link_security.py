@@ -75,7 +75,8 @@ def test_missing_or_invalid_tls_file_gives_a_one_line_error(tmp_path: Path) -> N
     authority = Authority(tmp_path)
     certificate, private_key, ca = authority.issue("a", "30095").paths()
     files = {"certificate_file": certificate, "private_key_file": private_key, "ca_file": ca}
-    nonsense, locked = tmp_path / "nonsense", tmp_path / "locked"
+    nonsense = tmp_path / "nonsense"
+    locked = tmp_path / "locked"
     for file in (nonsense, locked):
         file.touch(mode=0o600)
     nonsense.write_text("nonsense")

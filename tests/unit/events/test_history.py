@@ -121,7 +121,8 @@ async def test_flapping_link_and_refused_clients_do_not_displace_other_events(tm
 async def test_events_wait_in_memory_while_the_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    attempts, append = [], history._append_to_file
+    attempts = []
+    append = history._append_to_file
 
     def fail_three_times(path: Path, events: Sequence[Event]) -> None:
         attempts.append(path)
@@ -143,7 +144,8 @@ async def test_events_wait_in_memory_while_the_disk_is_full(
 async def test_stalled_disk_blocks_neither_logging_nor_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stalled, recovered = threading.Event(), threading.Event()
+    stalled = threading.Event()
+    recovered = threading.Event()
 
     def stall(path: Path, events: Sequence[Event]) -> None:
         stalled.set()

@@ -143,7 +143,8 @@ async def test_retried_writes_precede_a_later_ordered_write(host: Host) -> None:
 
 
 async def test_retried_writes_are_admitted_to_a_closed_task_set(host: Host) -> None:
-    volume, unit = mirrored(host, is_stalled=True), host.units[0]
+    volume = mirrored(host, is_stalled=True)
+    unit = host.units[0]
     volume.bad = PAGE
     host.send(*(host.writes(number * 8, bytes(PAGE)) for number in range(3)))
     await wait_until(lambda: len(unit.tasks) == 3, what="all writes in flight")
@@ -177,7 +178,8 @@ async def test_pending_writes_count_against_the_command_window(host: Host) -> No
 
 @pytest.mark.parametrize("hangs_up", [True, False])
 async def test_pending_write_stays_in_task_set_after_session_ends(host: Host, hangs_up: bool) -> None:
-    volume, unit = mirrored(host, is_stalled=True), host.units[0]
+    volume = mirrored(host, is_stalled=True)
+    unit = host.units[0]
     host.send(host.writes(0, bytes(PAGE)), host.reads(0, lun=1))
     await host.receive()
     if hangs_up:
@@ -196,7 +198,8 @@ async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool,
     async with session(tmp_path / "v", volume_class=MirroredVolume, digests=digests) as host:
         volume = mirrored(host, is_stalled=True)
         volume.slow = {lba * BLOCK for lba in (16, 116, 216)}
-        cached, deferred = [], []
+        cached = []
+        deferred = []
         for lba in (0, 100, 200):
             cached.append(host.reads(lba))
             deferred += [host.reads(lba + 16), host.writes(lba + 32, bytes(PAGE))]
@@ -210,14 +213,16 @@ async def test_interleaved_commands_form_one_batch_per_kind(digests: tuple[bool,
         volume.complete()
         answers = responses_by_itt(at_once + await host.receive_many(12))
         for command in cached + deferred:
-            answer, start = answers[command.itt], int.from_bytes(command.cdb[2:6]) * BLOCK
+            answer = answers[command.itt]
+            start = int.from_bytes(command.cdb[2:6]) * BLOCK
             assert isinstance(answer, DataInPdu if command.read else ScsiResponsePdu) and answer.status == 0
             assert answer.data == (CONTENT[start : start + PAGE] if command.read else b"")
 
 
 async def test_refused_batches_take_the_general_path(host: Host) -> None:
     volume = mirrored(host)
-    volume.is_declining, volume.slow = True, {0}
+    volume.is_declining = True
+    volume.slow = {0}
     commands = [host.reads(0), host.writes(16, b"w" * PAGE), host.command(transfer(0x91, 0, 0)), host.reads(32)]
     host.send(*commands)
     answers = await host.receive_many(4)
@@ -228,7 +233,8 @@ async def test_refused_batches_take_the_general_path(host: Host) -> None:
 
 async def test_medium_error_fails_only_the_affected_read(host: Host) -> None:
     volume = mirrored(host)
-    volume.slow, volume.bad = {0, 2 * PAGE, 4 * PAGE}, 2 * PAGE
+    volume.slow = {0, 2 * PAGE, 4 * PAGE}
+    volume.bad = 2 * PAGE
     reads = [host.reads(lba) for lba in (0, 16, 32)]
     host.send(*reads)
     answers = responses_by_itt(await host.receive_many(3))
@@ -263,7 +269,8 @@ async def start_slow_reads(host: Host) -> MirroredVolume:
 
 
 async def test_retried_commands_leave_the_task_set_of_an_lu_that_was_hidden_meanwhile(host: Host) -> None:
-    volume, unit = await start_slow_reads(host), host.units[0]
+    volume = await start_slow_reads(host)
+    unit = host.units[0]
     host.server.set_lun_mask(unit.tasks.all()[0].nexus, LunMask(frozenset({1})))
     volume.complete(NotStarted("slow disk"))
     left = unit.tasks.all()
@@ -273,7 +280,8 @@ async def test_retried_commands_leave_the_task_set_of_an_lu_that_was_hidden_mean
 
 
 async def test_aborted_command_of_a_retried_batch_does_not_consume_a_unit_attention(host: Host) -> None:
-    volume, unit = await start_slow_reads(host), host.units[0]
+    volume = await start_slow_reads(host)
+    unit = host.units[0]
     host.send(management(host, TaskFunction.ABORT_TASK_SET))
     await wait_until(lambda: all(task.is_aborted for task in unit.tasks.all()), what="the reads are aborted")
     unit.unit_attentions.establish(AscAscq.REGISTRATIONS_PREEMPTED)

@@ -91,7 +91,8 @@ def test_write_succeeds_with_any_initial_r2t_and_immediate_data_setting(
         batch = []
         for r2t in answers:
             assert isinstance(r2t, R2TPdu)
-            start, end = r2t.buffer_offset, r2t.buffer_offset + r2t.desired_data_transfer_length
+            start = r2t.buffer_offset
+            end = r2t.buffer_offset + r2t.desired_data_transfer_length
             middle = (start + end) // 2
             parts = ((0, start, middle), (1, middle, end))
             batch += [
@@ -200,7 +201,8 @@ def test_text_request_and_response_may_span_several_pdus() -> None:
     (response,) = driver.send(TextRequestPdu(itt=4, cmd_sn=100, final=False, cont=True, data=keys[:100]))
     assert isinstance(response, TextResponsePdu) and not response.final and not response.cont and not response.data
     request = TextRequestPdu(itt=4, ttt=response.ttt, cmd_sn=101, data=keys[100:])
-    text, cmd_sn = b"", 102
+    text = b""
+    cmd_sn = 102
     while True:
         (response,) = driver.send(request)
         assert isinstance(response, TextResponsePdu) and len(response.data) <= 512
@@ -250,8 +252,10 @@ def test_paused_writing_and_the_data_in_limit_hold_commands_back() -> None:
 
 
 def test_full_shared_buffer_still_admits_one_command_per_connection() -> None:
-    room, limits = BufferUsage(), Limits(total_data_bytes=1000)
-    greedy, other = Driver(limits=limits, buffer_usage=room), Driver(limits=limits, buffer_usage=room)
+    room = BufferUsage()
+    limits = Limits(total_data_bytes=1000)
+    greedy = Driver(limits=limits, buffer_usage=room)
+    other = Driver(limits=limits, buffer_usage=room)
     greedy.login()
     other.login(InitialR2T="Yes", ImmediateData="No")
     greedy.send(greedy.read(1, 700))

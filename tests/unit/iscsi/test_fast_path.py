@@ -239,7 +239,8 @@ def test_deferred_commands_before_a_stalled_write_complete(
             disk.freeze(host.units[0])
             before = [host.writes(0, bytes(PAGE), lun=1, options=0x08), host.reads(8, lun=1)]
             before += [host.command(transfer(0x35, 0, 0), lun=1), host.reads(24, lun=1)]
-            stalled, after = host.writes(0, bytes(PAGE)), host.reads(40, lun=1)
+            stalled = host.writes(0, bytes(PAGE))
+            after = host.reads(40, lun=1)
             host.send(*before, stalled, after)
             answers = await host.receive_many(5)
             disk.thaw()

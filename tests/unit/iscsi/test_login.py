@@ -10,7 +10,8 @@ from target.iscsi.connection import Phase
 from target.iscsi.events import ConnectionEnded, Limits, LoginCompleted
 from tests.support.iscsi_driver import INITIATOR, IQN, ISID, NAMES, Driver
 
-SECURITY, OPERATIONAL = Stage.SECURITY_NEGOTIATION, Stage.LOGIN_OPERATIONAL_NEGOTIATION
+SECURITY = Stage.SECURITY_NEGOTIATION
+OPERATIONAL = Stage.LOGIN_OPERATIONAL_NEGOTIATION
 
 
 def exchange(driver: Driver, request: LoginRequestPdu) -> LoginResponsePdu:

@@ -101,7 +101,8 @@ def nexus(tag: int) -> ITNexus:
 
 async def test_one_initiator_port_has_a_session_in_each_group(connect: Connect, scsi: Nexuses) -> None:
     """RFC 7143 §4.4.3: the sessions are different I_T nexuses, so neither reinstates the other."""
-    one, two = await connect(1), await connect(2)
+    one = await connect(1)
+    two = await connect(2)
     assert parse_text((await one.login()).data)["TargetPortalGroupTag"] == "1"
     assert parse_text((await two.login()).data)["TargetPortalGroupTag"] == "2"
     assert scsi.here == {nexus(1), nexus(2)}
@@ -111,7 +112,8 @@ async def test_one_initiator_port_has_a_session_in_each_group(connect: Connect, 
 
 
 async def test_a_second_login_to_the_same_group_reinstates(connect: Connect, scsi: Nexuses) -> None:
-    one, two = await (await connect(1)).logged_in(), await (await connect(2)).logged_in()
+    one = await (await connect(1)).logged_in()
+    two = await (await connect(2)).logged_in()
     again = await (await connect(2)).logged_in()
     assert await two.closed()
     await again.read()
@@ -144,7 +146,8 @@ async def test_discovery_lists_the_contacted_group_first(connect: Connect, porta
 async def test_redirection_requests_logout_only_in_its_group(
     connect: Connect, portal: IscsiPortal, scsi: Nexuses, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one, two = await (await connect(1)).logged_in(), await (await connect(2)).logged_in()
+    one = await (await connect(1)).logged_in()
+    two = await (await connect(2)).logged_in()
     caplog.set_level(logging.INFO, "pairvol.iscsi")
     portal.redirect(2, ELSEWHERE)
     message = await two.message()

@@ -35,7 +35,9 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.iscsi_driver import INITIATOR, IQN, NAMES, TARGET, good
 from tests.support.portal_client import PortalClient, read_command
 
-WAIT, FAIL = b"\xc0", b"\xc1"  # operation codes of the fake SCSI layer
+# operation codes of the fake SCSI layer
+WAIT = b"\xc0"
+FAIL = b"\xc1"
 SESSIONS_MAX = 8
 
 
@@ -139,7 +141,9 @@ async def test_logout_loses_the_nexus_before_it_is_answered(connect: Connect, sc
 
 
 async def test_reinstatement_ends_the_older_session_first(connect: Connect, scsi: FakeScsiPort) -> None:
-    older, newer, other = await connect(), await connect(), await connect()
+    older = await connect()
+    newer = await connect()
+    other = await connect()
     first = await older.login()
     assert (await other.login(isid=bytes(6))).status == LoginStatus.SUCCESS
     older.send(read_command(1, 1, WAIT))
@@ -152,7 +156,9 @@ async def test_reinstatement_ends_the_older_session_first(connect: Connect, scsi
 
 
 async def test_login_with_nonzero_tsih_is_rejected(connect: Connect) -> None:
-    one, two, three = await connect(), await connect(), await connect()
+    one = await connect()
+    two = await connect()
+    three = await connect()
     tsih = (await one.login()).tsih
     assert (await two.login(tsih=tsih)).status == LoginStatus.TOO_MANY_CONNECTIONS
     assert (await three.login(tsih=tsih + 1)).status == LoginStatus.SESSION_DOES_NOT_EXIST
@@ -207,7 +213,8 @@ async def test_nothing_is_received_after_a_cold_reset(
 
 
 async def test_reset_by_another_nexus_ends_writes_that_wait_for_data(connect: Connect) -> None:
-    writer, resetter = await connect(), await connect()
+    writer = await connect()
+    resetter = await connect()
     await writer.login()
     await resetter.login(isid=bytes(6))
     write = ScsiCommandPdu(itt=1, write=True, expected_data_transfer_length=4096, cmd_sn=1)
@@ -232,7 +239,8 @@ async def test_discovery_reports_the_address_that_was_reached(connect: Connect, 
 
 async def test_a_bug_ends_one_session_without_a_traceback(connect: Connect, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "pairvol.iscsi")
-    one, two = await connect(), await connect()
+    one = await connect()
+    two = await connect()
     await one.login()
     await two.login(isid=bytes(6))
     one.send(read_command(1, 1, FAIL))

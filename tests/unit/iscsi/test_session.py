@@ -50,8 +50,10 @@ def test_cancelled_cmd_sn_is_skipped() -> None:
 
 def test_session_table_assigns_unique_tsihs_and_removes_only_the_given_session() -> None:
     table: SessionTable[str] = SessionTable()
-    one, two = SessionKey("iqn.a", bytes(6)), SessionKey("iqn.a", b"\1" * 6)
-    first, second = table.add(one, "first"), table.add(two, "second")
+    one = SessionKey("iqn.a", bytes(6))
+    two = SessionKey("iqn.a", b"\1" * 6)
+    first = table.add(one, "first")
+    second = table.add(two, "second")
     assert 0 not in (first, second) and first != second
     assert table.get(one) == "first" and table.has_tsih(one, first) and not table.has_tsih(one, second)
     table.remove(one, "other")

@@ -13,7 +13,10 @@ def new_statistics() -> IoStatistics:
 
 
 def test_rates_follow_the_counters_of_each_volume_and_of_the_link() -> None:
-    history, db, log, link = LoadHistory(0.0), new_statistics(), new_statistics(), LinkTraffic(5000, 100, 20, 10, 0.5)
+    history = LoadHistory(0.0)
+    db = new_statistics()
+    log = new_statistics()
+    link = LinkTraffic(5000, 100, 20, 10, 0.5)
     db.add(100, 409_600, False, 0.998)
     log.add(300, 1000, False, 0.994)
     history.sample(10.0, 1010.0, {"db": db, "log": log}, link)
@@ -44,7 +47,8 @@ def test_reopened_volume_counts_from_zero_and_removed_one_is_forgotten() -> None
 
 
 def test_memory_is_limited_to_one_hour() -> None:
-    history, volumes = LoadHistory(0.0), {f"v{number}": new_statistics() for number in range(10)}
+    history = LoadHistory(0.0)
+    volumes = {f"v{number}": new_statistics() for number in range(10)}
     tracemalloc.start()
     try:
         for second in range(1, 3 * MAX_SAMPLES + 1):

@@ -18,7 +18,8 @@ async def test_failure_is_logged_with_the_label_as_the_whole_prefix(caplog: pyte
 
 
 async def test_stop_returns_after_the_tasks_have_ended() -> None:
-    tasks, task = RunningTasks(), asyncio.create_task(asyncio.Event().wait())
+    tasks = RunningTasks()
+    task = asyncio.create_task(asyncio.Event().wait())
     tasks.add(task)
     assert list(tasks) == [task]
     await tasks.stop()

@@ -25,7 +25,8 @@ def complete_soon(future: EagerFuture[int], result: int) -> None:
 
 
 async def test_result_resumes_the_coroutine_in_the_same_callback() -> None:
-    first, second = EagerFuture[int](), EagerFuture[int]()
+    first = EagerFuture[int]()
+    second = EagerFuture[int]()
     run = Run(first, second)
     complete_soon(second, 2)
     complete_soon(first, 1)
@@ -40,14 +41,16 @@ async def test_coroutine_that_never_suspends_reports_after_the_call_has_returned
 
 
 async def test_exception_that_is_set_in_a_task_is_reported_outside_of_it() -> None:
-    future, error = EagerFuture[int](), OSError()
+    future = EagerFuture[int]()
+    error = OSError()
     run = Run(future)
     future.complete(error)
     assert await run.result == (error, None)
 
 
 async def test_ordinary_future_moves_the_coroutine_into_a_task() -> None:
-    ordinary, later = asyncio.Future[int](), EagerFuture[int]()
+    ordinary = asyncio.Future[int]()
+    later = EagerFuture[int]()
     run = Run(ordinary, later)
     assert len(run.tasks) == 1
     ordinary.set_result(1)

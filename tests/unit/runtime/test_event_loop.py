@@ -102,7 +102,8 @@ def test_poll_ends_after_the_busy_poll_time(machine: Machine) -> None:
 
 
 def simulate_short_sleeps(machine: Machine) -> None:
-    machine.sleep_seconds, machine.on_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
+    machine.on_sleep = machine.send
+    machine.sleep_seconds = LONG_BUSY_POLL_SECONDS / 2
     while not machine.wait(0.01)[1]:
         pass
 
@@ -111,7 +112,8 @@ def test_short_sleeps_extend_the_busy_poll_time(machine: Machine) -> None:
     simulate_short_sleeps(machine)
     begun = machine.now
     machine.on_poll = lambda: machine.send() if machine.now - begun > 2 * BUSY_POLL_SECONDS else None
-    found, polls = True, 0
+    found = True
+    polls = 0
     while not polls:
         begun = machine.now
         found, polls = machine.wait(0.01)
@@ -120,14 +122,16 @@ def test_short_sleeps_extend_the_busy_poll_time(machine: Machine) -> None:
 
 def test_long_polls_that_always_fail_become_rare(machine: Machine) -> None:
     """Each event arrives shortly after the poller blocks, but never while it polls."""
-    machine.sleep_seconds, machine.on_sleep = LONG_BUSY_POLL_SECONDS / 2, machine.send
+    machine.on_sleep = machine.send
+    machine.sleep_seconds = LONG_BUSY_POLL_SECONDS / 2
     polled = [machine.wait(0.01)[1] for _ in range(10 * PROBE_INTERVAL)]
     assert 0 < sum(map(bool, polled)) <= 10 * PROBE_INTERVAL // 3
 
 
 def test_long_sleep_resets_the_busy_poll_time(machine: Machine) -> None:
     simulate_short_sleeps(machine)
-    machine.sleep_seconds, machine.on_sleep = 0.1, lambda: None
+    machine.sleep_seconds = 0.1
+    machine.on_sleep = lambda: None
     machine.wait()
     machine.make_poll_succeed()
     assert machine.wait()[1] * machine.step <= BUSY_POLL_SECONDS + 2 * machine.step
@@ -147,7 +151,8 @@ def test_poller_stops_polling_after_losing_the_cpu(machine: Machine) -> None:
     machine.step = 3e-3  # another process ran for a whole time slice
     machine.on_poll = machine.send
     assert machine.wait() == (True, 1)
-    machine.step, machine.on_poll = BUSY_POLL_SECONDS / 5, lambda: None
+    machine.step = BUSY_POLL_SECONDS / 5
+    machine.on_poll = lambda: None
     assert machine.wait() == (False, 0)
 
 

@@ -104,7 +104,8 @@ def test_hung_disk_does_not_stall_another_volume_without_handoff(disk: Disk, tmp
 
 async def test_no_write_blocks_a_plain_loop(cached_disk: None, tmp_path: Path, monkeypatch: Patch) -> None:
     """The pytest fixtures run their arrays on a plain loop."""
-    threads, pwrite = [], os.pwrite
+    threads = []
+    pwrite = os.pwrite
 
     def recording_pwrite(*arguments):
         threads.append(threading.current_thread())
@@ -122,7 +123,8 @@ def test_disk_watchdog_fails_a_hung_write_without_handoff(disk: Disk, tmp_path: 
     monkeypatch.setattr(file_volume, "_HUNG_SECONDS", 0.0)
 
     async def test() -> None:
-        failed, recovered = asyncio.Event(), asyncio.Event()
+        failed = asyncio.Event()
+        recovered = asyncio.Event()
 
         async def fail(error: DiskStalled) -> None:
             failed.set()

@@ -54,7 +54,8 @@ def test_reader_runs_only_for_data_or_a_hang_up(loop: Loop) -> None:
 
 
 def test_timers_run_in_order_and_never_early(loop: Loop) -> None:
-    start, fired = loop.time(), list[tuple[float, float]]()
+    start = loop.time()
+    fired: list[tuple[float, float]] = []
 
     def record(delay: float) -> None:
         fired.append((delay, loop.time() - start))

@@ -22,7 +22,8 @@ from tests.support.handoff_loop import Disk, call_blocking, run
 
 def test_loop_keeps_running_while_a_disk_hangs() -> None:
     async def main(loop: HandoffLoop) -> list[str]:
-        disk, done = Disk(), asyncio.Event()
+        disk = Disk()
+        done = asyncio.Event()
         events: list[str] = []
 
         def write() -> None:
@@ -43,7 +44,8 @@ def test_loop_keeps_running_while_a_disk_hangs() -> None:
 
 def test_on_handoff_runs_before_callbacks_that_are_already_queued() -> None:
     async def main(loop: HandoffLoop) -> list[str]:
-        disk, done = Disk(), asyncio.Event()
+        disk = Disk()
+        done = asyncio.Event()
         events: list[str] = []
 
         def write() -> None:
@@ -63,7 +65,8 @@ def test_on_handoff_runs_before_callbacks_that_are_already_queued() -> None:
 
 def test_disk_error_is_raised_in_the_blocked_callback() -> None:
     async def main(loop: HandoffLoop) -> str:
-        disk, error_text = Disk(), loop.create_future()
+        disk = Disk()
+        error_text = loop.create_future()
 
         def fail() -> None:
             disk.write("")
@@ -85,7 +88,8 @@ def test_disk_error_is_raised_in_the_blocked_callback() -> None:
 
 def test_task_blocked_on_a_disk_does_not_stall_other_tasks() -> None:
     async def main(loop: HandoffLoop) -> list[str]:
-        disk, events = Disk(), []
+        disk = Disk()
+        events = []
 
         async def write() -> None:
             events.append(call_blocking(loop, disk.write, "written"))
@@ -108,7 +112,10 @@ def test_task_blocked_on_a_disk_does_not_stall_other_tasks() -> None:
 @pytest.mark.parametrize("kind", ["callback", "timer", "thread", "task", "future"])
 def test_callback_with_the_context_of_the_blocked_callback_runs(kind: str) -> None:
     async def main(loop: HandoffLoop) -> None:
-        disk, context, ran, errors = Disk(), contextvars.Context(), asyncio.Event(), []
+        disk = Disk()
+        context = contextvars.Context()
+        ran = asyncio.Event()
+        errors = []
         loop.set_exception_handler(lambda _, error: errors.append(error))
         loop.call_soon(call_blocking, loop, disk.write, "", context=context)
         await asyncio.sleep(0)  # another thread runs the loop from here on
@@ -139,10 +146,12 @@ def test_callback_with_the_context_of_the_blocked_callback_runs(kind: str) -> No
 
 def test_transport_whose_callback_is_blocked_still_sends_and_closes() -> None:
     """From Python 3.15 on, a transport passes its context to the callbacks that it registers later."""
-    disk, length = Disk(), 4 << 20
+    disk = Disk()
+    length = 4 << 20
 
     async def main(loop: HandoffLoop) -> None:
-        blocked, errors = asyncio.Event(), []
+        blocked = asyncio.Event()
+        errors = []
         loop.set_exception_handler(lambda _, error: errors.append(error))
         transports: list[Any] = []
 
@@ -174,7 +183,8 @@ def test_transport_whose_callback_is_blocked_still_sends_and_closes() -> None:
 @pytest.mark.parametrize("first", [0, 1, 2])
 def test_several_hung_disks_can_recover_in_any_order(first: int) -> None:
     async def main(loop: HandoffLoop) -> list[int]:
-        disks, events = [Disk() for _ in range(3)], []
+        disks = [Disk() for _ in range(3)]
+        events = []
 
         def write(number: int) -> None:
             call_blocking(loop, disks[number].write, "")
@@ -194,7 +204,8 @@ def test_several_hung_disks_can_recover_in_any_order(first: int) -> None:
 
 
 def test_run_returns_on_the_original_thread_after_the_disk_recovers() -> None:
-    disk, ended = Disk(), threading.Event()
+    disk = Disk()
+    ended = threading.Event()
 
     def answer() -> None:
         ended.set()

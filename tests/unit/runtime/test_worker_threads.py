@@ -33,7 +33,8 @@ async def test_threads_start_on_demand_up_to_the_limit(workers):
     for _ in range(5):
         await workers.run(int)
     assert len(workers) == 1  # sequential calls need only one thread
-    gate, started = threading.Event(), threading.Semaphore(0)
+    gate = threading.Event()
+    started = threading.Semaphore(0)
 
     def wait_at_gate() -> bool:
         started.release()
@@ -51,7 +52,8 @@ async def test_a_cancelled_wait_does_not_disturb_the_others(workers):
     errors: list[dict[str, object]] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context))
     gate = threading.Event()
-    cancelled, waited_for = workers.run(gate.wait), workers.run(gate.wait)
+    cancelled = workers.run(gate.wait)
+    waited_for = workers.run(gate.wait)
     cancelled.cancel()
     gate.set()
     assert await waited_for
@@ -88,8 +90,10 @@ def test_closed_event_loop_does_not_kill_a_worker():
 
 
 async def test_hung_disk_occupies_only_its_own_threads():
-    gate, before = threading.Event(), set(threading.enumerate())
-    hung, healthy = [WorkerThreads(4, "test", "hung") for _ in range(100)], WorkerThreads(4, "test", "healthy")
+    gate = threading.Event()
+    before = set(threading.enumerate())
+    hung = [WorkerThreads(4, "test", "hung") for _ in range(100)]
+    healthy = WorkerThreads(4, "test", "healthy")
     waiting = [user.run(gate.wait) for user in hung for _ in range(4)]
     try:
         assert len(set(threading.enumerate()) - before) == THREADS_PER_DISK
@@ -103,7 +107,9 @@ async def test_hung_disk_occupies_only_its_own_threads():
 
 
 async def test_hung_user_delays_neither_the_work_nor_the_shutdown_of_another():
-    gate, hung, other = threading.Event(), WorkerThreads(4, "test", "one"), WorkerThreads(4, "test", "one")
+    gate = threading.Event()
+    hung = WorkerThreads(4, "test", "one")
+    other = WorkerThreads(4, "test", "one")
     waiting = [hung.run(gate.wait) for _ in range(2 * THREADS_PER_DISK)]
     try:
         assert await other.run(lambda: 5) == 5
@@ -134,7 +140,8 @@ async def test_idle_thread_ends_and_is_replaced_on_demand(workers, monkeypatch):
 
 
 async def test_threads_outlive_a_user_while_another_needs_them():
-    lasting, brief = WorkerThreads(1, "test", "kept"), WorkerThreads(1, "test", "kept")
+    lasting = WorkerThreads(1, "test", "kept")
+    brief = WorkerThreads(1, "test", "kept")
     thread = await lasting.run(threading.current_thread)
     brief.shut_down()
     assert thread.is_alive()

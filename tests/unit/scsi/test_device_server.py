@@ -74,7 +74,8 @@ async def test_fua_and_non_simple_commands_stay_in_the_task_set_until_done(
     server: DeviceServer, cdb: bytes, attribute: TaskAttribute
 ) -> None:
     task = ScsiTask(NEXUS, 0, 1, cdb, data_out=bytes(4096) if cdb[0] == 0x2A else b"", attribute=attribute)
-    begun, tasks = server.begin(task), server.logical_units[0].tasks
+    begun = server.begin(task)
+    tasks = server.logical_units[0].tasks
     assert not isinstance(begun, TaskOutcome) and tasks.all() == [task]
     outcome = await begun
     assert outcome.status is ScsiStatus.GOOD and not len(tasks)

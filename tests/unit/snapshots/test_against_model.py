@@ -68,7 +68,8 @@ class World:
 
     async def operate(self) -> None:
         self.writers = self.writers or [asyncio.create_task(self.write_forever()) for _ in range(3)]
-        valid, choice = self.list_snapshots(), self.random.random()
+        valid = self.list_snapshots()
+        choice = self.random.random()
         if choice < 0.4 or not valid:
             name = next(self.names)
             await self.snapshots.create(
@@ -81,7 +82,8 @@ class World:
         elif choice < 0.8:
             await (disk := self.disks["x"]).grow(disk.size_bytes + REGION_BYTES // 2)
         else:
-            writers, self.writers = self.writers, []
+            writers = self.writers
+            self.writers = []
             await asyncio.gather(*writers)
             await self.restore(*self.random.choice(list(valid.items())))
         await self.check()
@@ -114,7 +116,8 @@ class World:
 
 @pytest.mark.parametrize("seed", range(12))
 async def test_snapshots_keep_their_contents(seed: int) -> None:
-    world, before = World(seed), asyncio.all_tasks()
+    world = World(seed)
+    before = asyncio.all_tasks()
     for _ in range(4):
         await world.start()
         await world.check()

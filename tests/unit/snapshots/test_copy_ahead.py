@@ -25,11 +25,15 @@ def test_window_grows_with_the_regions_needed_in_a_row_up_to_its_limit() -> None
 
 
 async def test_resync_finds_most_of_its_regions_preserved() -> None:
-    power, backing, old = Power(0), MemoryVolume(128 * REGION_BYTES), b"o" * 128 * REGION_BYTES
+    power = Power(0)
+    backing = MemoryVolume(128 * REGION_BYTES)
+    old = b"o" * 128 * REGION_BYTES
     await backing.write(0, old)
     snapshots = ArraySnapshots(FakeCatalog(power), lambda: 0.0, lambda _: asyncio.sleep(0))
     volume = await snapshots.attach("v", backing, FakeSideFiles(power))
-    number, dirty, waits = await snapshots.create(["v"], "v", "s"), DirtyBitmap(len(old)), 0
+    number = await snapshots.create(["v"], "v", "s")
+    dirty = DirtyBitmap(len(old))
+    waits = 0
     dirty.set_each(range(0, 128, 2))
     volume.chain.expect_writes(dirty)
     for region in dirty:
@@ -41,9 +45,11 @@ async def test_resync_finds_most_of_its_regions_preserved() -> None:
 
 
 async def test_concurrent_first_writes_share_one_copy() -> None:
-    power, backing = Power(0), MemoryVolume(128 * REGION_BYTES)
+    power = Power(0)
+    backing = MemoryVolume(128 * REGION_BYTES)
     await backing.write(0, old := b"".join(bytes([region]) * REGION_BYTES for region in range(128)))
-    snapshots, files = ArraySnapshots(FakeCatalog(power), lambda: 0.0, lambda _: asyncio.sleep(0)), FakeSideFiles(power)
+    snapshots = ArraySnapshots(FakeCatalog(power), lambda: 0.0, lambda _: asyncio.sleep(0))
+    files = FakeSideFiles(power)
     volume = await snapshots.attach("v", backing, files)
     number = await snapshots.create(["v"], "v", "s")
     files.files[number].calls.clear()

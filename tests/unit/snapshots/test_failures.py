@@ -11,7 +11,9 @@ from target.snapshots.interfaces import SnapshotLost
 from tests.support.fake_disk import FakeDisk, Operation
 from tests.support.snapshot_storage import Bench, FakeSideFiles, Power, block, flip_bit, make_bench
 
-BITMAP_AT, ENTRIES_AT, DATA_AT = 0, REGION_BYTES, 2 * REGION_BYTES
+BITMAP_AT = 0
+ENTRIES_AT = REGION_BYTES
+DATA_AT = 2 * REGION_BYTES
 
 
 @pytest.fixture
@@ -53,7 +55,9 @@ async def test_unavailable_volume_fails_the_write_and_keeps_the_snapshots(bench:
 
 @pytest.mark.parametrize("broken", ["catalog", "store"])
 async def test_loss_is_durable_if_either_the_catalog_or_the_store_works(bench: Bench, broken: str) -> None:
-    bench.store.is_full, bench.catalog.is_broken, bench.store.can_delete = True, broken == "catalog", broken != "store"
+    bench.store.is_full = True
+    bench.catalog.is_broken = broken == "catalog"
+    bench.store.can_delete = broken != "store"
     await bench.check_volume_works()
     bench.catalog.is_broken = False
     await bench.start()
@@ -62,7 +66,9 @@ async def test_loss_is_durable_if_either_the_catalog_or_the_store_works(bench: B
 
 async def test_write_fails_while_the_loss_cannot_be_recorded(bench: Bench) -> None:
     """After a restart, the snapshots would be served with the new data."""
-    bench.store.is_full, bench.catalog.is_broken, bench.store.can_delete = True, True, False
+    bench.store.is_full = True
+    bench.catalog.is_broken = True
+    bench.store.can_delete = False
     for _ in range(2):
         with pytest.raises(VolumeError):
             await bench.volume.write(REGION_BYTES, block(9))
@@ -203,7 +209,9 @@ async def test_snapshot_cannot_be_deleted_while_it_waits_for_writes_in_flight(be
 async def test_stalled_side_file_does_not_delay_the_snapshot_of_another_volume(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    power, stalled, resumed = Power(0), asyncio.Event(), asyncio.Event()
+    power = Power(0)
+    stalled = asyncio.Event()
+    resumed = asyncio.Event()
 
     async def stall(length_bytes: int) -> None:
         stalled.set()

@@ -27,7 +27,8 @@ class Gate:
     def __init__(self, owner: object, method: str) -> None:
         self._then = getattr(owner, method)
         setattr(owner, method, self)
-        self.reached, self.opened = asyncio.Event(), asyncio.Event()
+        self.reached = asyncio.Event()
+        self.opened = asyncio.Event()
 
     async def __call__(self, *arguments: object) -> object:
         self.reached.set()
@@ -144,7 +145,8 @@ async def test_unmap_overwrites_lost_writes_in_a_hole(bench: Bench) -> None:
 
 async def test_long_operations_on_cached_data_let_the_event_loop_run() -> None:
     async def count_turns(operation: Awaitable[object]) -> int:
-        task, turns = asyncio.ensure_future(operation), 0
+        task = asyncio.ensure_future(operation)
+        turns = 0
         while not task.done():
             turns += 1
             await asyncio.sleep(0)
@@ -161,7 +163,8 @@ async def test_long_operations_on_cached_data_let_the_event_loop_run() -> None:
     size_bytes = 300 << 30  # more than one step of the bitmap's format and load
     offsets = [*range(0, 1280 * REGION_BYTES, 2 * REGION_BYTES), size_bytes - 512]
     snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, lambda _: asyncio.sleep(0))
-    disk, store = MemoryVolume(size_bytes), MemorySideFiles()
+    disk = MemoryVolume(size_bytes)
+    store = MemorySideFiles()
     volume = await snapshots.attach("v", disk, store)
     older, newer = [await snapshots.create(["v"], "v", name) for name in "12"]
     await write_all(block(1))

@@ -26,7 +26,8 @@ class Bench:
 
     def __init__(self, seed: int = 0) -> None:
         self.power = Power(seed)
-        self.base, self.store = FakeDisk(SIZE, delay=self.power.step), FakeSideFiles(self.power)
+        self.base = FakeDisk(SIZE, delay=self.power.step)
+        self.store = FakeSideFiles(self.power)
         self.catalog = FakeCatalog(self.power)
         self.original = (b"o" * (SIZE // 2)).ljust(SIZE, b"\0")
 
@@ -65,10 +66,13 @@ async def check_holes(volume: ExportedVolume, expected: bytes | bytearray) -> in
 
 @pytest.mark.parametrize("seed", range(30))
 async def test_concurrent_writes_match_a_model_and_flushed_ones_survive_a_power_loss(seed: int) -> None:
-    bench, draw = Bench(seed), random.Random(seed)
-    volume, model = await bench.export(), bytearray(bench.original)
+    bench = Bench(seed)
+    draw = random.Random(seed)
+    volume = await bench.export()
+    model = bytearray(bench.original)
     for step in range(1, 7):
-        before, cuts = bytes(model), [512 * each for each in sorted(draw.sample(range(BLOCKS + 1), 6))]
+        before = bytes(model)
+        cuts = [512 * each for each in sorted(draw.sample(range(BLOCKS + 1), 6))]
         changes = [bench.live.write(cuts[0], b"L" * 512), bench.live.unmap(cuts[1], cuts[2] - cuts[1])]
         for start, stop in zip(cuts[::2], cuts[1::2], strict=True):
             data = bytes([draw.choice([0, step, step])]) * min(stop - start, draw.choice([512, 4096, SIZE]))

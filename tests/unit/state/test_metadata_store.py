@@ -134,7 +134,8 @@ async def test_damaged_page_gives_a_one_line_error_and_is_not_overwritten(
         for number in range(40):
             store.save_pair_parameters(f"data{number}", PARAMETERS, ())
             await store.save_pairs({f"data{number}": RECORDS[4]})
-    whole, refused = path.read_bytes(), 0
+    whole = path.read_bytes()
+    refused = 0
     for start in range(0, len(whole), 4096):
         damaged = whole[:start] + bytes(4096) + whole[start + 4096 :]
         path.write_bytes(damaged)

@@ -67,7 +67,8 @@ async def test_missing_device_is_left_for_open_to_report(store: MetadataStore, t
 async def test_file_may_grow_unless_volumes_appear_to_be_reordered(store: MetadataStore, tmp_path: Path) -> None:
     for name, size in (("a.img", MIB), ("b.img", 2 * MIB)):
         (tmp_path / name).write_bytes(bytes(size))
-    files, larger = ServedFiles(store, tmp_path), volume("a.img", 2 * MIB)
+    files = ServedFiles(store, tmp_path)
+    larger = volume("a.img", 2 * MIB)
     for fitting in (2 * MIB, None):
         files.check_file(larger, [larger, volume("b.img", fitting)])
     with pytest.raises(

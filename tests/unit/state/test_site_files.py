@@ -10,7 +10,8 @@ from target.state.site_files import SiteFiles
 
 
 def test_links_of_the_directory_owner_do_not_redirect_a_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, outside = SiteFiles(tmp_path / "state"), tmp_path / "outside"
+    store = SiteFiles(tmp_path / "state")
+    outside = tmp_path / "outside"
     store.state_dir.mkdir()
     outside.mkdir()
     (outside / "file").write_text("kept")

@@ -67,7 +67,8 @@ def test_point_from_the_future_expires_in_its_turn() -> None:
 
 @pytest.mark.parametrize("interval", ["5min", "1h", "1d", "1w"])
 def test_period_begins_on_monday_at_midnight_utc(interval: str) -> None:
-    monday, seconds = datetime(2026, 12, 28, tzinfo=UTC).timestamp(), parse_interval(interval, "--every")
+    monday = datetime(2026, 12, 28, tzinfo=UTC).timestamp()
+    seconds = parse_interval(interval, "--every")
     assert find_period(monday - 1, seconds) + 1 == find_period(monday, seconds)
     assert format_interval(seconds) == interval
 

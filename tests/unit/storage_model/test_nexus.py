@@ -6,7 +6,8 @@ from storage_model.nexus import ITNexus, is_valid_name_length, normalise_name
 from storage_model.protocol.pair_cdb import decode_claim, encode_claim
 from storage_model.reservations.unit import Reservation
 
-NAME, ISID = "iqn.2026-11.org.example:host", bytes.fromhex("400001370000")
+NAME = "iqn.2026-11.org.example:host"
+ISID = bytes.fromhex("400001370000")
 
 
 def test_a_name_in_another_case_is_the_same_initiator():

@@ -64,13 +64,15 @@ def test_messages_refer_to_a_site_by_its_name() -> None:
 
 
 def test_site_without_a_name_is_called_by_its_serial_number_or_the_peer() -> None:
-    named, unnamed = SiteNames("30095", "berlin", "30096", "paris"), SiteNames("30095", "", "30096", "")
+    named = SiteNames("30095", "berlin", "30096", "paris")
+    unnamed = SiteNames("30095", "", "30096", "")
     assert (named.peer, *map(named.of, ("30095", "30096", "40000"))) == ("paris", "berlin", "paris", "array 40000")
     assert (unnamed.peer, unnamed.of("30096")) == ("the peer", "array 30096")
 
 
 def test_refusal_is_described_with_the_names_of_its_reader() -> None:
-    sites, owner = SiteNames("30095", "berlin", "30096", "paris"), Owner("30096", ITNexus("iqn.host", bytes(6)))
+    sites = SiteNames("30095", "berlin", "30096", "paris")
+    owner = Owner("30096", ITNexus("iqn.host", bytes(6)))
     assert PairRefused(Refusal.PEER_UNREACHABLE).describe(sites) == "paris is unreachable"
     assert PairRefused(Refusal.OWNED, owner).describe(sites) == "the quorum volume has an owner (iqn.host at paris)"
     assert str(PairRefused(Refusal.OWNED, owner)) == "the quorum volume has an owner (iqn.host at array 30096)"

@@ -16,7 +16,9 @@ from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
 
 SIZE = 64 << 10
-OLD, NEW, OFFSET = b"o" * 4608, b"n" * 4608, 1024
+OLD = b"o" * 4608
+NEW = b"n" * 4608
+OFFSET = 1024
 
 
 class PowerFailure(BaseException):
@@ -28,7 +30,9 @@ class Disk:
 
     def __init__(self, monkeypatch, after=None, fault=None):
         self.written = 0
-        self._after, self._fault, self._down = after, fault or PowerFailure(), False
+        self._after = after
+        self._fault = fault or PowerFailure()
+        self._down = False
         self._pwritev = os.pwritev
         monkeypatch.setattr(os, "pwritev", self.pwritev)
 
@@ -99,7 +103,8 @@ async def crash(path, monkeypatch, after):
         volume = open_volume(path)
         with pytest.raises(PowerFailure):
             await volume.write_atomic(OFFSET, NEW)
-    descriptor, volume._descriptor = volume._descriptor, -1
+    descriptor = volume._descriptor
+    volume._descriptor = -1
     volume._workers.shut_down()
     volume._atomic_log.thread.shut_down()
     os.close(volume._atomic_log._descriptor)

@@ -33,7 +33,8 @@ def pages(bitmap: DirtyBitmap) -> dict[int, bytes]:
 
 
 async def test_dirty_bits_on_different_pages_survive_a_restart(path: Path) -> None:
-    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
+    bitmap = DirtyBitmap(SIZE)
+    file = BitmapFile(path)
     file.load(bitmap, paired=False)
     bitmap.set_each([0, 9_999])
     await file.save(pages(bitmap))
@@ -43,7 +44,8 @@ async def test_dirty_bits_on_different_pages_survive_a_restart(path: Path) -> No
 
 
 async def test_saved_bits_are_in_the_file_without_a_close(path: Path) -> None:
-    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
+    bitmap = DirtyBitmap(SIZE)
+    file = BitmapFile(path)
     file.load(bitmap, paired=False)
     bitmap.set_each([5])
     await file.save(pages(bitmap))
@@ -56,7 +58,8 @@ async def test_saved_bits_are_in_the_file_without_a_close(path: Path) -> None:
 
 async def test_load_and_save_sync_the_file_before_they_return(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
-    pwrite, fdatasync = os.pwrite, os.fdatasync
+    pwrite = os.pwrite
+    fdatasync = os.fdatasync
 
     def recording_pwrite(descriptor: int, data: bytes, offset: int) -> int:
         calls.append("pwrite")
@@ -69,7 +72,8 @@ async def test_load_and_save_sync_the_file_before_they_return(path: Path, monkey
     monkeypatch.setattr(os, "pwrite", recording_pwrite)
     monkeypatch.setattr(os, "fdatasync", recording_fdatasync)
     path.write_bytes(b"\1" + bytes(3 * PAGE_BYTES - 1))
-    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
+    bitmap = DirtyBitmap(SIZE)
+    file = BitmapFile(path)
     file.load(bitmap, paired=False)
     # A killed array may have left an unsynced save in the page cache, which the kernel may not write back.
     assert calls == ["pwrite", "fdatasync"]
@@ -123,7 +127,8 @@ def test_failed_creation_leaves_no_file(path: Path, monkeypatch: pytest.MonkeyPa
 
 
 async def test_file_reserved_for_a_larger_volume_keeps_its_bits_at_either_size(path: Path) -> None:
-    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
+    bitmap = DirtyBitmap(SIZE)
+    file = BitmapFile(path)
     file.load(bitmap, paired=False)
     bitmap.set_each([9_999])
     await file.save(pages(bitmap))
@@ -156,7 +161,8 @@ def test_path_that_cannot_be_opened_is_a_user_error(tmp_path: Path) -> None:
 
 
 async def test_failed_save_raises_medium_failure(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bitmap, file = DirtyBitmap(SIZE), BitmapFile(path)
+    bitmap = DirtyBitmap(SIZE)
+    file = BitmapFile(path)
     file.load(bitmap, paired=False)
     bitmap.set_each([1])
 

@@ -29,7 +29,8 @@ async def test_unmapped_blocks_read_as_zeros(attach_loop: AttachLoop, tmp_path: 
         await volume.unmap(offset, length)
     await volume.flush()
     expected = bytearray(b"x" * 65536)
-    expected[4096:12288], expected[20992:22016] = bytes(8192), bytes(1024)
+    expected[4096:12288] = bytes(8192)
+    expected[20992:22016] = bytes(1024)
     assert await volume.read(0, 65536) == expected == (tmp_path / "disk.img").read_bytes()[:65536]
     assert await volume.block_status(0, SIZE) == [Extent(0, SIZE, is_mapped=True)]
     await volume.close()
@@ -83,7 +84,8 @@ async def test_block_length_cannot_be_smaller_than_the_sector_size(attach_loop: 
 
 
 async def test_volume_id_does_not_depend_on_the_device_number(attach_loop: AttachLoop) -> None:
-    device, second = attach_loop(), attach_loop("--offset", "1048576")
+    device = attach_loop()
+    second = attach_loop("--offset", "1048576")
     identities = []
     for path in (device, second, device):
         volume = FileVolume.open(path)

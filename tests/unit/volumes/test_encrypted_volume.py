@@ -109,7 +109,8 @@ async def test_key_file_decrypts_the_volume_after_reopening(tmp_path: Path) -> N
 
 async def test_a_replaced_key_is_overwritten(tmp_path: Path) -> None:
     key = KeyFile.open(tmp_path / "data.img")
-    before, file = key.key, (tmp_path / "data.img.key")
+    before = key.key
+    file = tmp_path / "data.img.key"
     inode = file.stat().st_ino
     await EncryptedVolume(MemoryVolume(SIZE, 512), key).replace_key()
     assert file.read_bytes() == key.key != before and len(key.key) == 64
@@ -166,7 +167,8 @@ def test_crash_during_key_creation_does_not_block_the_next_start(
 
 
 def test_key_created_concurrently_by_another_process_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    link, theirs = os.link, b"t" * 64
+    link = os.link
+    theirs = b"t" * 64
 
     def late(source: str, path: Path) -> None:
         path.touch(0o600)

@@ -38,7 +38,8 @@ class Calls:
         self._patch.setattr(os, name, recording)
 
     def take(self) -> list[tuple[str, bool]]:
-        made, self.made = self.made, []
+        made = self.made
+        self.made = []
         return made
 
 
@@ -176,7 +177,8 @@ async def test_write_takes_a_thread_only_if_a_partly_written_page_is_not_cached(
         return 1
 
     calls.replace("preadv", probe)
-    data, is_inline = os.urandom(length), uncached_page not in partial_pages
+    data = os.urandom(length)
+    is_inline = uncached_page not in partial_pages
     assert disk.write_now([(offset, data)]) is is_inline
     calls.take()
     await write_in_callback(disk, offset, data)

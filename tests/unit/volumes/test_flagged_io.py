@@ -35,7 +35,9 @@ class System:
         self.syncs = 0
         self.blocking_reads_on_loop = 0
         self._provider = provider
-        self._preadv, self._pwritev, self._pread = os.preadv, os.pwritev, os.pread
+        self._preadv = os.preadv
+        self._pwritev = os.pwritev
+        self._pread = os.pread
         monkeypatch.setattr(os, "preadv", self._in_python(self._read))
         monkeypatch.setattr(os, "pwritev", self._in_python(self._write))
         monkeypatch.setattr(os, "pread", self._read_bytes)
@@ -164,7 +166,8 @@ def test_real_system_calls_transfer_data_beyond_4_gib(
     if python_rejects_flags:
         monkeypatch.setattr(os, "preadv", reject)
         monkeypatch.setattr(os, "pwritev", reject)
-    offset, parts = 5 << 30, [bytearray(2), bytearray(4)]
+    offset = 5 << 30
+    parts = [bytearray(2), bytearray(4)]
     with open(tmp_path / "sparse", "w+b") as file:
         assert write_durably(file.fileno(), memoryview(b"-abcdef")[1:], offset) == 6
         assert os.pread(file.fileno(), 6, offset) == b"abcdef"

@@ -15,7 +15,8 @@ STEP = st.tuples(st.sampled_from(["write", "unmap"]), RANGE, st.integers(1, 255)
 @given(st.lists(STEP, max_size=20))
 async def test_random_writes_and_unmaps_match_the_model(steps):
     volume = MemoryVolume(BLOCKS * 512)
-    model, mapped = bytearray(BLOCKS * 512), [False] * BLOCKS
+    model = bytearray(BLOCKS * 512)
+    mapped = [False] * BLOCKS
     for kind, (block, count), fill in steps:
         if kind == "write":
             await volume.write(block * 512, bytes([fill]) * count * 512)

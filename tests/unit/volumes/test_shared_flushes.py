@@ -124,8 +124,10 @@ async def test_late_flushes_wait_for_an_fdatasync_that_starts_after_them(volume,
 @pytest.mark.parametrize(("code", "expected"), [(errno.EIO, MediumFailure), (errno.ENOSPC, SpaceExhausted)])
 async def test_failed_fdatasync_fails_its_whole_group_and_the_overlapping_one(volume, disk, code, expected):
     await volume.write(0, PAGE)
-    group, failing = [submit(volume), submit(volume, 8192)], await disk.next_sync()
-    overlapping, succeeding = submit(volume, 16384), await disk.next_sync()
+    group = [submit(volume), submit(volume, 8192)]
+    failing = await disk.next_sync()
+    overlapping = submit(volume, 16384)
+    succeeding = await disk.next_sync()
     failing.finish(code)
     assert [type(error) for error in await asyncio.gather(*group)] == [expected] * 2
     succeeding.finish()
@@ -135,7 +137,8 @@ async def test_failed_fdatasync_fails_its_whole_group_and_the_overlapping_one(vo
 
 @pytest.mark.parametrize("fua", [False, True])
 async def test_write_that_outlasts_a_successful_and_a_failed_flush_counts_as_lost(volume, disk, monkeypatch, fua):
-    pwrite, may_return = os.pwrite, threading.Event()
+    pwrite = os.pwrite
+    may_return = threading.Event()
     monkeypatch.setattr(os, "pwrite", lambda *arguments: may_return.wait(10) and pwrite(*arguments))
     writing = asyncio.gather(volume.write(0, bytes(BACKLOG_BYTES), fua=fua), return_exceptions=True)
     for code in (0, errno.EIO):

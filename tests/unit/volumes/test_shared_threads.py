@@ -21,7 +21,9 @@ SIZE_BYTES = 1 << 20
 async def test_hung_writes_occupy_one_pool_and_queued_ones_count_as_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gate, pwrite, before = threading.Event(), os.pwrite, threading.active_count()
+    gate = threading.Event()
+    pwrite = os.pwrite
+    before = threading.active_count()
     volumes = [FileVolume.open(tmp_path / str(each), SIZE_BYTES, create=True) for each in range(2 * THREADS_PER_DISK)]
     monkeypatch.setattr(os, "pwrite", lambda *arguments: gate.wait() and pwrite(*arguments))
     data = bytes(SIZE_BYTES)
@@ -41,7 +43,8 @@ async def test_slow_flushes_of_other_volumes_do_not_delay_a_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The write would time out before the flushes do, and its healthy pair would fail over."""
-    gate, flushing = threading.Event(), threading.Semaphore(0)
+    gate = threading.Event()
+    flushing = threading.Semaphore(0)
     monkeypatch.setattr(file_volume, "is_on_memory_fs", lambda descriptor: False)
     idle, *busy = [
         FileVolume.open(tmp_path / str(each), SIZE_BYTES, create=True) for each in range(THREADS_PER_DISK + 1)

@@ -17,7 +17,8 @@ from target.volumes import file_system, file_volume, uncached_reads
 from target.volumes.file_volume import FileVolume
 from tests.support.handoff_loop import run
 
-PAGE, PAGES = 4096, 64
+PAGE = 4096
+PAGES = 64
 PREAD = os.pread
 
 
@@ -32,7 +33,8 @@ class ColdDisk:
         self.read_ahead: list[int] = []
         self.waited_for: list[int] = []
         self.bad: set[int] = set()
-        self.reads_run, self.readahead_runs = threading.Event(), threading.Event()
+        self.reads_run = threading.Event()
+        self.readahead_runs = threading.Event()
         self.reads_run.set()
         self.readahead_runs.set()
         path.write_bytes(b"".join(pages(*range(PAGES))))

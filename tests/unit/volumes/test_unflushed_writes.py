@@ -55,7 +55,8 @@ def test_flush_covers_only_writes_from_before_it_began():
 
 @pytest.mark.parametrize("length", [4096, 3 * MIB, SIZE // 2])
 def test_many_writes_are_tracked_as_granules_that_cover_them(length):
-    writes, random = UnflushedWrites(), Random(1)
+    writes = UnflushedWrites()
+    random = Random(1)
     ranges = [(random.randrange((SIZE - length) // 512) * 512, length) for _ in range(3 * MAX_EXACT_RANGES)]
     for each in ranges:
         writes.record_write(*each)
@@ -67,7 +68,8 @@ def test_many_writes_are_tracked_as_granules_that_cover_them(length):
 
 def test_rewriting_the_whole_volume_clears_all_lost_ranges():
     """There are too many writes to track each range exactly."""
-    size, piece = 5 * MAX_EXACT_RANGES * 4096, 4096
+    size = 5 * MAX_EXACT_RANGES * 4096
+    piece = 4096
     writes = UnflushedWrites()
     for _ in range(2):
         for offset in range(0, size, piece):

@@ -57,7 +57,8 @@ async def test_recreated_file_gets_a_new_id(tmp_path, id_location):
 
 async def test_id_follows_a_renamed_file(tmp_path):
     """This detects two files whose names were swapped."""
-    a, b = await identity_of(tmp_path / "a.img"), await identity_of(tmp_path / "b.img")
+    a = await identity_of(tmp_path / "a.img")
+    b = await identity_of(tmp_path / "b.img")
     (tmp_path / "a.img").rename(tmp_path / "x")
     (tmp_path / "b.img").rename(tmp_path / "a.img")
     (tmp_path / "x").rename(tmp_path / "b.img")

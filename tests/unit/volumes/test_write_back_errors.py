@@ -22,7 +22,8 @@ class FailingDisk:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.errors: list[int] = []
         self.durable_writes: list[int] = []
-        fdatasync, pwritev = os.fdatasync, os.pwritev
+        fdatasync = os.fdatasync
+        pwritev = os.pwritev
 
         def flush(descriptor: int) -> None:
             self._raise_pending_error()

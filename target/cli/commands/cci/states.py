@@ -98,7 +98,8 @@ async def _run_evtwait(session: IscsiSession, args: argparse.Namespace) -> int:
     pairs = SessionPairs(session, args)
     wanted = parse_state(args.state)
     units = await pairs.find_selected()
-    loop, label = asyncio.get_running_loop(), f"evtwait {selected_name(args)}"
+    loop = asyncio.get_running_loop()
+    label = f"evtwait {selected_name(args)}"
     deadline = loop.time() + args.timeout
     while True:
         units = await refresh_status(pairs, units)

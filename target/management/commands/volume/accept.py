@@ -35,7 +35,8 @@ from target.volumes.volume_identity import generate_volume_id, write_volume_id
 @handles(VOLUME_ACCEPT)
 async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResult:
     """Bring the volume online at this site, unless it is."""
-    array, name = context.array, request.name
+    array = context.array
+    name = request.name
     async with context.this_site():
         volume = next((each for each in context.reloader.config.volumes if each.name == name), None)
         if volume is None:
@@ -49,7 +50,8 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
             if (current := _find_cause(array, name)) is not None and current.args == doubt.args:
                 await _resolve(array, volume, current, has_same_data=request.same_data)
                 await context.reloader.reapply()
-    problem, served = str(_find_cause(array, name) or ""), array.volumes.get(name)
+    problem = str(_find_cause(array, name) or "")
+    served = array.volumes.get(name)
     if served is not None and served.control is not None and served.control.replica.is_rolled_back:
         problem = "its replica needs a resync; see pairvol health"
     return AcceptResult(name, context.site, array.units[volume.lun].identity.linux_wwid, problem)
@@ -69,10 +71,13 @@ def find_path(config: ArrayConfig, volume: VolumeConfig) -> Path | None:
 
 
 async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_same_data: bool) -> Plan:
-    array, name, site = context.array, volume.name, context.site
+    array = context.array
+    name = volume.name
+    site = context.site
     if not isinstance(doubt, ForeignStore | SnapshotsUnavailable):
         raise doubt.within(f"volume {name} is offline for a cause that cannot be accepted")
-    path, pair = find_path(array.config, volume), _find_pair(array, volume)
+    path = find_path(array.config, volume)
+    pair = _find_pair(array, volume)
     action = f"serve volume {name} at {site} from {path or volume.remote_url}"
     if isinstance(doubt, SnapshotsUnavailable):
         if has_same_data:
@@ -147,7 +152,8 @@ async def adopt_store(array: Array, volume: VolumeConfig, volume_id: str) -> Non
 
     Its snapshots become invalid, and its replica is marked as rolled back. Raises UserError or VolumeError.
     """
-    metadata, path = array.metadata, find_path(array.config, volume)
+    metadata = array.metadata
+    path = find_path(array.config, volume)
     if not volume_id and path is not None:
         volume_id = generate_volume_id()
         await access_store(path, partial(write_volume_id, path, volume_id), CHANGE_TIMEOUT_SECONDS)

@@ -272,7 +272,8 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     """Raise UserError if the volume exists, and the request neither repeats its creation nor replicates it."""
     if (volume := site.facts.volume) is None:
         return
-    name, where = request.name, f"volume {request.name} exists at {site.facts.name}"
+    name = request.name
+    where = f"volume {request.name} exists at {site.facts.name}"
     if volume.is_offline:
         raise UserError(f"{where}, but is offline", fix="see pairvol health")
     if volume.pending in RESTORING:
@@ -344,7 +345,8 @@ async def plan_space(context: Context, request: _FillRequest) -> Plan:
 
 
 def _plan_store(site: InspectedSite, store: _NewStore, settings: VolumeSettings) -> Plan:
-    where, size = site.facts.name, f" of {format_bytes(settings.size_bytes)}" if settings.size_bytes else ""
+    where = site.facts.name
+    size = f" of {format_bytes(settings.size_bytes)}" if settings.size_bytes else ""
     source = f"with the data in {store.path}" if store.has_data else f"in {store.path}"
     return Plan((f"add a volume{size} as LUN {settings.lun} at {where}, {source}",))
 
@@ -384,7 +386,8 @@ async def _add_local(
     """Add a volume at this site only. Its LUN is free at a connected peer too, so that it can be replicated later."""
     volume = open_volume(context, request.name)
     async with context.this_site():
-        (here,), others = await inspect_sites([context], volume.name), []
+        (here,) = await inspect_sites([context], volume.name)
+        others = []
         with suppress(UserError):
             others = await inspect_sites([context.peer], volume.name)
         _check_same_options(context, request)
@@ -452,7 +455,9 @@ async def plan_addition(
     ``request`` is that of ``volume add``, and None for ``volume set``.
     """
     own_store = None
-    context, replicas, known = change.context, list_replicas(sites), change.catalog.volumes.get(name)
+    context = change.context
+    replicas = list_replicas(sites)
+    known = change.catalog.volumes.get(name)
     paired_count = sum(volume.is_paired for _, volume in replicas)
     if known is not None and known.removal is not None and paired_count < 2:  # too late to cancel the removal
         check_not_in_catalog(change, name)
@@ -465,8 +470,11 @@ async def plan_addition(
         settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical
     )
     check_rules(context, sites, name, settings)
-    plan, stores, with_data = Plan(), dict[str, _NewStore](), list[InspectedSite]()
-    replaced, dead_hosts = _find_replaced(replicas), list_dead_hosts(sites, name, replicas)
+    plan = Plan()
+    stores: dict[str, _NewStore] = {}
+    with_data: list[InspectedSite] = []
+    replaced = _find_replaced(replicas)
+    dead_hosts = list_dead_hosts(sites, name, replicas)
     plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
     for site in sites:
         if (volume := site.facts.volume) is None:
@@ -518,7 +526,8 @@ def plan_inherited_hosts(
 
 def plan_inherited_backups(context: Context, name: str, sites: Sequence[InspectedSite], group: str = "") -> Plan:
     """Return the loss if the volume ``name``, or its ``group``, is new and continues the backup of a removed one."""
-    config, backups = context.reloader.config, context.catalog.version.catalog.backups
+    config = context.reloader.config
+    backups = context.catalog.version.catalog.backups
     existing = {each.group for site in sites for each in site.facts.inventory.members}
     existing |= {name} if list_replicas(sites) else set()
     losses = (
@@ -546,7 +555,8 @@ def _check_not_half_removed(site: InspectedSite, volume: VolumeSurvey, name: str
 
 def _plan_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, settings: VolumeSettings) -> Plan:
     """Plan to make an existing volume a replica. Raises UserError."""
-    where, source = f"volume {name} at {site.facts.name}", site.facts.source
+    where = f"volume {name} at {site.facts.name}"
+    source = site.facts.source
     adoption = f"delete its section there, run pairvol config reload, and add it with --file {volume.location}"
     check_is_managed(site, volume, name, f"run pairvol cci paircreate {name}" if volume.has_pair else adoption)
     if volume.is_offline:
@@ -632,7 +642,9 @@ async def drop_registrations(context: Context, request: _DeadHostsRequest) -> No
 
 async def replicate(change: CatalogChange, name: str, addition: Addition) -> None:
     """Commit ``addition``, and wait until hosts see the volume. If a site refuses it, take it back."""
-    entry, volume, is_new = addition.entry, open_volume(change.context, name), name not in change.catalog.volumes
+    entry = addition.entry
+    volume = open_volume(change.context, name)
+    is_new = name not in change.catalog.volumes
     for site in change.sites if addition.dead_hosts else ():
         await site.run(drop_registrations, _DeadHostsRequest(name, addition.dead_hosts))
     with change.context.job.protected():
@@ -700,7 +712,8 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
 
 def _assess(context: Context, replica: Replica) -> tuple[str, float]:
     """Return why the pair is not protected yet, or "", and how many seconds it is worth waiting for that to change."""
-    config, protection = context.array.config, replica.protection
+    config = context.array.config
+    protection = replica.protection
     if not replica.is_connected:
         return f"not replicated, because {config.peer_site_name} is not connected; see pairvol health", 0.0
     if replica.state is PairState.SMPL:

@@ -100,8 +100,12 @@ def open_volume(context: Context, name: str) -> SiteVolume:
 
 def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     """Collect the state of a configured volume, without any I/O to it."""
-    array, config, own = context.array, context.reloader.config, volume.require()
-    unit, pair, control = array.units[own.lun], config.find_pair(own), volume.control
+    array = context.array
+    config = context.reloader.config
+    own = volume.require()
+    unit = array.units[own.lun]
+    pair = config.find_pair(own)
+    control = volume.control
     member = describe_member(own, pair)
     geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.thin, own.quorum
     records = array.snapshots.list_records(volume=own.name)
@@ -152,7 +156,9 @@ def summarize_volume(name: str, facts: VolumeSurvey) -> VolumeSummary:
 
 @step("volume.inspect", is_read_only=True)
 async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
-    array, config, history = context.array, context.reloader.config, context.reloader.lun_history
+    array = context.array
+    config = context.reloader.config
+    history = context.reloader.lun_history
     volume = open_volume(context, request.name)
     await array.volumes.measure_new_volume(volume.name)  # volume add ends with this step at each site
     is_known = volume.config is not None and volume.config.lun in array.units
@@ -223,7 +229,8 @@ def describe_lost_registration(name: str, host: str) -> Loss:
 @handles(VOLUME_LIST)
 async def list_volumes(context: Context, request: Request) -> VolumeListResult:
     """Return the volumes of this array, in the order of their LUNs."""
-    rows, served = [], context.array.volumes
+    rows = []
+    served = context.array.volumes
     await served.measure_usage()
     for volume in sorted(context.reloader.config.volumes, key=lambda volume: volume.lun):
         if volume.lun in context.array.units:  # a reload may be removing it

@@ -63,7 +63,8 @@ class _SizeRequest(Request, frozen=True):
 async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGrowResult:
     """Enlarge a volume to the given size, or else to the size of its backing stores."""
     wanted = None if request.size is None else parse_size(request.size, "size")
-    volume, absent_site = _require_volume(context, _SizeRequest(request.name)), None
+    volume = _require_volume(context, _SizeRequest(request.name))
+    absent_site = None
     volume.require().check_is_managed("raise its size there or enlarge its store, and run pairvol config reload")
     if volume.origin is None:
         async with context.this_site():
@@ -84,9 +85,12 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
                     await control.growth.grow_alone(size_bytes)
         if not absent_site or context.array.volumes.require(volume.name).unit.volume.size_bytes < size_bytes:
             await _wait_for_pair(context, volume, size_bytes)
-    old_bytes, unit = min(each.served_bytes for each in before), context.array.units[volume.require().lun]
-    sites, new_bytes = tuple(each.site for each in before), unit.volume.size_bytes
-    is_changed, wwid = new_bytes != old_bytes, unit.identity.linux_wwid
+    old_bytes = min(each.served_bytes for each in before)
+    unit = context.array.units[volume.require().lun]
+    sites = tuple(each.site for each in before)
+    new_bytes = unit.volume.size_bytes
+    is_changed = new_bytes != old_bytes
+    wwid = unit.identity.linux_wwid
     return VolumeGrowResult(volume.name, sites, old_bytes, new_bytes, is_changed, wwid, absent_site)
 
 
@@ -105,7 +109,8 @@ async def _present_plan(
 ) -> tuple[list[SizeFacts], int]:
     """Check all sites and present the plan. Return their facts, and the new size."""
     facts = [await site.run(measure, request) for site in sites]
-    size_bytes, plan = _choose_size(facts, wanted), Plan()
+    size_bytes = _choose_size(facts, wanted)
+    plan = Plan()
     for site in sites:
         plan += await site.run(plan_growth, _SizeRequest(request.name, size_bytes))
     if absent_site and size_bytes > facts[0].served_bytes:
@@ -159,7 +164,8 @@ async def _wait_for_pair(context: Context, volume: SiteVolume, size_bytes: int) 
             peer = await context.peer.run(measure, request)
         except UserError as error:
             raise UserError(f"{pending}: {error}", fix="the growth completes when the link is up") from None
-        local, control = await context.run(measure, request), volume.control
+        local = await context.run(measure, request)
+        control = volume.control
         if control is None or min(local.served_bytes, peer.served_bytes) >= size_bytes:
             return
         if (problem := local.problem or peer.problem) and clock() > retried_at:
@@ -186,7 +192,8 @@ def _require_volume(context: Context, request: _SizeRequest) -> SiteVolume:
 async def measure(context: Context, request: _SizeRequest) -> SizeFacts:
     volume = _require_volume(context, request)
     store_bytes, is_extendable = await volume.measure_store()
-    served, control = context.array.volumes.require(volume.name), volume.control
+    served = context.array.volumes.require(volume.name)
+    control = volume.control
     return SizeFacts(
         context.site,
         volume.name,
@@ -204,8 +211,11 @@ async def measure(context: Context, request: _SizeRequest) -> SizeFacts:
 @step("volume.plan-growth", is_read_only=True)
 async def plan_growth(context: Context, request: _SizeRequest) -> Plan:
     """Return this site's part of the plan. Raises UserError unless its volume can have the size."""
-    array, volume, size_bytes = context.array, _require_volume(context, request), request.size_bytes
-    config, facts = volume.require(), await context.run(measure, request)
+    array = context.array
+    volume = _require_volume(context, request)
+    size_bytes = request.size_bytes
+    config = volume.require()
+    facts = await context.run(measure, request)
     check_whole_blocks(size_bytes, config.block_length, "size")
     if size_bytes <= facts.volume_bytes:
         return Plan()

@@ -96,7 +96,8 @@ def _choose_size(settings: VolumeSettings, source: Path, image_bytes: int) -> in
 
 async def _plan(context: Context, request: VolumeAddRequest, settings: VolumeSettings, data_bytes: int) -> Plan:
     """Return the plan for adding the filled file. Raises the UserError that would otherwise follow the long copy."""
-    name, dry_run = request.name, await add_or_import_volume.execute(context, request.as_json() | {DRY_RUN: True})
+    name = request.name
+    dry_run = await add_or_import_volume.execute(context, request.as_json() | {DRY_RUN: True})
     action = f"add volume {name}: {format_bytes(settings.size_bytes)}, {settings.mode}"
     sites = await inspect_sites([context] if settings.mode is Mode.LOCAL else [context, context.peer], name)
     plan = Plan((action,), Plan.from_json(dry_run).losses)

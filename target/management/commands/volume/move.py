@@ -101,7 +101,8 @@ class _Move:
 async def move_volume(context: Context, request: VolumeMoveRequest) -> VolumeMoveResult:
     """Replace the store of one replica, and wait for the resync unless ``no_wait`` is set."""
     config = context.array.config
-    (_, pair), is_here = _find_replica(context.reloader.config, request.name), config.is_this_site(request.site)
+    _, pair = _find_replica(context.reloader.config, request.name)
+    is_here = config.is_this_site(request.site)
     if request.file is not None and not is_here:
         raise _refuse_file(config.peer_site_name)
     store = None if request.file is None else Store(file=request.file)
@@ -222,13 +223,17 @@ def _require_control(context: Context, pair: str) -> PairControl:
 
 
 async def _prepare_move(context: Context, order: _Order) -> _Move:
-    config, array, site, name = context.reloader.config, context.array, context.site, order.pair
+    config = context.reloader.config
+    array = context.array
+    site = context.site
+    name = order.pair
     if order.store is not None and not context.is_local:
         raise _refuse_file(site)
     if (pair := next((each for each in config.pairs if each.name == name), None)) is None:
         raise UserError(f"pair {name} is not configured", fix="see pairvol volume list")
     volume = next(each for each in (*array.config.volumes, *config.volumes) if each.name == pair.volume)
-    control, offline = _find_control(context, name), array.units[volume.lun].offline
+    control = _find_control(context, name)
+    offline = array.units[volume.lun].offline
     status = control.status() if control is not None else None if offline is None else offline.status
     if status is None or status.state is PairState.SMPL:
         raise UserError(
@@ -255,7 +260,8 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
             volume.check_is_managed(_HAND_WRITTEN_FIX)  # nothing shows that this store is a new one
         return _Move(volume, pair, old, size_bytes, Plan(), is_done=True)
     losses = await _list_lost_writes(context, name, must_settle=not is_done)
-    discards_writes, space = bool(losses), list[SpaceNeed]()
+    discards_writes = bool(losses)
+    space: list[SpaceNeed] = []
     if is_done:
         assert control is not None and old is not None
         store = old
@@ -292,7 +298,9 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
 
     Waits briefly for the automatic resync that follows a restart.
     """
-    array, peer, wait = context.array, context.array.config.peer_site_name, Wait(context)
+    array = context.array
+    peer = context.array.config.peer_site_name
+    wait = Wait(context)
     while True:
         control = _find_control(context, name)
         replica = None if control is None else control.replica
@@ -317,7 +325,8 @@ async def _is_store_intact(store: BackingStore) -> bool:
     """Return True if ``store`` responds, and is still the one at its path."""
     if is_stalled(store) or not isinstance(store, FileVolume):
         return not is_stalled(store)
-    path, volume_id = store.path, store.volume_id
+    path = store.path
+    volume_id = store.volume_id
     with suppress(OSError, UserError):
         return await access_store(path, lambda: is_block_device(path) or read_volume_id(path) == volume_id)
     return False
@@ -453,7 +462,8 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
     volume = move.volume
     pair = move.pair
     force = move.discards_writes
-    array, control = context.array, _find_control(context, pair.name)
+    array = context.array
+    control = _find_control(context, pair.name)
 
     async def before_reload(config: ArrayConfig) -> None:
         new = next(each for each in config.volumes if each.name == volume.name)
@@ -501,7 +511,8 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
     wait = Wait(context)
     while True:
         control = _require_control(context, name)
-        status, is_copying = build_pair_status(control.replica), control.replica.state is PairState.COPY
+        status = build_pair_status(control.replica)
+        is_copying = control.replica.state is PairState.COPY
         if not is_copying:
             is_done = status.state in (PairState.PAIR, PairState.PSUS)
             if is_done and not control.replica.record.rolled_back:

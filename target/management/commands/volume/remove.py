@@ -59,11 +59,13 @@ class _LocalRemoval(Request, frozen=True):
 @handles(VOLUME_REMOVE)
 async def remove_volume(context: Context, request: VolumeRemoveRequest) -> VolumeRemoveResult:
     """Remove a volume, at both sites if it is replicated. Return what has become of its data at each site."""
-    volume, name = open_volume(context, request.name), request.name
+    volume = open_volume(context, request.name)
+    name = request.name
     is_unpaired = volume.config is not None and context.reloader.config.find_pair(volume.config) is None
     async with changing_catalog(context, needs_peer=False, is_alone=is_unpaired) as change:
         sites = await inspect_sites(change.sites, name)
-        own, entry = sites[0].facts.volume, change.catalog.volumes.get(name)
+        own = sites[0].facts.volume
+        entry = change.catalog.volumes.get(name)
         is_local = own is not None and not own.has_pair
         replicas = list_replicas(sites[:1]) if is_local else [each for each in list_replicas(sites) if each[1].has_pair]
         if not (replicas or entry or sites[0].facts.was_removed):
@@ -72,7 +74,8 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
                 f"there is no volume {name} at {context.site}{guess or suggest_name(name, context.array.volumes)}", name
             )
         await check_disks(replicas, name)
-        plan, dead_hosts = Plan(), list_dead_hosts(sites, name, replicas)
+        plan = Plan()
+        dead_hosts = list_dead_hosts(sites, name, replicas)
         for site, each in replicas:
             check_is_removable(site, each, name)
             plan += await plan_removal(site, each, name, should_erase=request.erase)
@@ -98,7 +101,8 @@ def _list_emptied_names(
     change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeSurvey]]
 ) -> tuple[str, ...]:
     """Return the scheduled names, of the volume and its group, that select no volume after its removal."""
-    config, catalog = change.context.reloader.config, change.catalog
+    config = change.context.reloader.config
+    catalog = change.catalog
     names = {each for _, volume in replicas for each in (name, volume.settings.group)}
     names -= change.context.array.volumes.groups.without(name).names
     schedules = (*catalog.schedules.items(), *catalog.backups.items())

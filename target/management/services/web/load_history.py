@@ -35,7 +35,8 @@ class _Series:
     def observe(self, number: int, source: object, totals: _Totals) -> _Totals | None:
         """Record and return the increase since the previous call, if any. A new ``source`` has counted from zero."""
         before = self._totals if source is self._source else _ZERO
-        self._source, self._totals = source, totals
+        self._source = source
+        self._totals = totals
         if totals == before:
             return None
         self.append(number, increase := tuple(map(sub, totals, before)))
@@ -81,10 +82,12 @@ class LoadHistory:
         """Record the load since the previous sample, and forget the volumes that have been removed."""
         self._number += 1
         self._samples.append((self._number, unix_time, monotonic_seconds - self._sampled_at))
-        self._sampled_at, total = monotonic_seconds, _ZERO
+        self._sampled_at = monotonic_seconds
+        total = _ZERO
         self._volumes = {name: self._volumes.get(name) or _Series() for name in volumes}
         for name, statistics in volumes.items():
-            reads, writes = statistics.reads, statistics.writes
+            reads = statistics.reads
+            writes = statistics.writes
             read = reads.commands, reads.total_bytes, reads.total_seconds
             totals = *read, writes.commands, writes.total_bytes, writes.total_seconds
             if increase := self._volumes[name].observe(self._number, statistics, totals):

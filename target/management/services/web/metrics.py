@@ -137,7 +137,8 @@ class _Collector(Collector):
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
-        array, link = self._status["array"], self._status["link"]
+        array = self._status["array"]
+        link = self._status["link"]
         health = Health.from_json(self._status["health"])
         yield InfoMetricFamily(
             "pairvol_array",

@@ -136,7 +136,8 @@ class WebServer:
         """
         if self._token is not None and has_token(request.headers.get("Authorization", ""), self._token):
             return None
-        config, name = self._array.config.web, _parse_host(request.headers.get("Host", "localhost"))
+        config = self._array.config.web
+        name = _parse_host(request.headers.get("Host", "localhost"))
         if config is not None and not config.accepts_host(name):
             fix = "use the IP address, or add the name to http.hosts and run pairvol config reload"
             return web.Response(status=421, text=f"{name[:255]!a} is not a known name of this web UI: {fix}\n")

@@ -152,7 +152,8 @@ def test_shared_secret_or_missing_target_secret_is_rejected() -> None:
 
 
 def log_in(chap: ChapCredentials | None, access: AccessControl) -> NegotiatedParameters:
-    initiator, driver = login(chap), Driver(access=access)
+    initiator = login(chap)
+    driver = Driver(access=access)
     request: LoginRequestPdu | None = initiator.first_request()
     while request is not None:
         pdus = driver.send(request)

@@ -25,7 +25,8 @@ class RelayedLogin:
     def __init__(self) -> None:
         self.relay = Relay("127.0.0.1:3261")
         self.relay.set_array_address("127.0.0.1:3260")
-        self._at_array, self._at_host = PduStream(1 << 20), PduStream(1 << 20)
+        self._at_array = PduStream(1 << 20)
+        self._at_host = PduStream(1 << 20)
         self.from_host(format_text({**NAMES, "AuthMethod": "CHAP"}))
 
     def from_host(self, text: bytes, cont: bool = False) -> bytes:

@@ -14,7 +14,8 @@ from storage_model.standards.iscsi_stream import EncodablePdu, RawPdu, encode_pd
 from storage_model.volume import Buffer
 
 LONGEST = 1 << 16
-RESERVE, READ = bytes((0x16,)).ljust(16, b"\0"), bytes((0x28,)).ljust(16, b"\0")
+RESERVE = bytes((0x16,)).ljust(16, b"\0")
+READ = bytes((0x28,)).ljust(16, b"\0")
 INTERESTS: dict[int, InterceptRule] = {
     Opcode.SCSI_COMMAND: InterceptRule.TAG_OR_OPERATION,
     Opcode.SCSI_RESPONSE: InterceptRule.TAG,
@@ -38,7 +39,8 @@ class Scanned:
         return b"".join(b"".join(encode_pdu(pdu, self.digests, self.digests)) for pdu in pdus)
 
     def receive(self, data: Buffer) -> None:
-        view, position = memoryview(data), 0
+        view = memoryview(data)
+        position = 0
         while position < len(view):
             position, pdu = self.scan.advance(view, position, self.passed)
             self.taken += [pdu] if pdu is not None else []
@@ -55,7 +57,8 @@ def test_other_pdus_are_forwarded_as_one_view_without_copying() -> None:
 
 def test_intercepted_pdu_is_removed_from_the_stream() -> None:
     scanned = Scanned(3)
-    first, last = DataInPdu(itt=1, data=b"abc"), ScsiResponsePdu(itt=4)
+    first = DataInPdu(itt=1, data=b"abc")
+    last = ScsiResponsePdu(itt=4)
     scanned.receive(scanned.wire(first, ScsiResponsePdu(itt=3, data=b"\0\1s"), last))
     assert scanned.passed == [scanned.wire(first), scanned.wire(last)]
     assert [(pdu.itt, bytes(pdu.data)) for pdu in scanned.taken] == [(3, b"\0\1s")]
@@ -131,7 +134,8 @@ def test_oversized_segment_raises_after_earlier_pdus_are_forwarded(pdu: Encodabl
 
 
 def test_pdu_begun_during_login_is_intercepted_without_digests() -> None:
-    scan, passed = PduScanner(8192), list[Buffer]()
+    scan = PduScanner(8192)
+    passed: list[Buffer] = []
     early = b"".join(encode_pdu(NopInPdu(data=b"early")))
     position, pdu = scan.advance(memoryview(early[:50]), 0, passed)
     assert (position, pdu, passed) == (50, None, [])
@@ -160,7 +164,8 @@ PDUS = st.one_of(
 def test_result_does_not_depend_on_how_the_stream_is_split(
     pdus: list[EncodablePdu], cuts: list[int], digests: bool
 ) -> None:
-    whole, cut = Scanned(2, 3, digests=digests), Scanned(2, 3, digests=digests)
+    whole = Scanned(2, 3, digests=digests)
+    cut = Scanned(2, 3, digests=digests)
     wire = whole.wire(*pdus)
     whole.receive(wire)
     for start, end in pairwise(sorted({0, *(min(offset, len(wire)) for offset in cuts), len(wire)})):

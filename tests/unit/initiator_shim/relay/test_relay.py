@@ -36,7 +36,9 @@ from tests.support.relay_bench import (
 
 RESERVE_10 = bytes((0x56,)).ljust(16, b"\0")
 READ_10 = bytes((0x28,)).ljust(16, b"\0")
-GOOD, CHECK_CONDITION, CONFLICT = 0x00, 0x02, 0x18
+GOOD = 0x00
+CHECK_CONDITION = 0x02
+CONFLICT = 0x18
 
 
 def command(itt: int, cdb: bytes, lun: int = 0) -> ScsiCommandPdu:
@@ -162,7 +164,8 @@ def test_new_segment_limit_applies_only_after_the_negotiation() -> None:
     """RFC 7143 §6.4: until then, the array uses the old limit, which must not end the connection."""
     bench = Bench()
     bench.log_in({"MaxRecvDataSegmentLength": "4096"})
-    limit, long = b"MaxRecvDataSegmentLength=512\0", format_text([("X-" + "a" * 40, "b" * 1000)])
+    limit = b"MaxRecvDataSegmentLength=512\0"
+    long = format_text([("X-" + "a" * 40, "b" * 1000)])
     bench.host_sends(TextRequestPdu(final=False, itt=2, data=limit))
     assert bench.array_sends(TextResponsePdu(final=False, itt=2, ttt=7, data=long))[0].data == long
     bench.host_sends(TextRequestPdu(itt=2, ttt=7))

@@ -35,8 +35,10 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.iscsi_stream import EncodablePdu, encode_pdu
 from tests.support.relay_bench import SHIM, Bench
 
-GOOD, CONFLICT = 0x00, 0x18
-TAGS, LUNS = st.integers(1, 4), st.integers(0, 1)
+GOOD = 0x00
+CONFLICT = 0x18
+TAGS = st.integers(1, 4)
+LUNS = st.integers(0, 1)
 DATA = st.binary(max_size=40)
 
 
@@ -164,7 +166,8 @@ class Compared:
 
     def relayed(self, side: str, wire: bytes, cuts: list[int]) -> bytes:
         """Feed the relay and return its output. Reuse one receive buffer, as a real connection does."""
-        out, memory = b"", bytearray(len(wire))
+        out = b""
+        memory = bytearray(len(wire))
         for start, end in pairwise(sorted({0, *(min(cut, len(wire)) for cut in cuts), len(wire)})):
             memory[: end - start] = wire[start:end]
             view = memoryview(memory)[: end - start]
@@ -193,7 +196,9 @@ def test_relay_output_matches_the_whole_pdu_model(steps: list[tuple[str, list[Pd
         out = compared.step(side, pdus, cuts)
         if out is None:
             return
-        sent, model.to_array, model.to_host = (model.to_array if side == "host" else model.to_host), [], []
+        sent = model.to_array if side == "host" else model.to_host
+        model.to_array = []
+        model.to_host = []
         assert out == compared.wire(sent)
         assert compared.announced == model.announced
         assert bench.relay.is_logged_out == model.logged_out

@@ -74,7 +74,8 @@ def load(state_dir: str) -> ArrayConfig:
 def test_sites_get_distinct_identities_and_admit_no_host(run: Run, init: str) -> None:
     joined = run(f"join Paris_2 --address 127.0.0.2 --state-dir b --http 0.0.0.0:8080 {run(init)['token']}")
     assert joined["status"] == "pending" and Path(joined["http_password_file"]).read_text()
-    berlin, paris = load("a"), load("b")
+    berlin = load("a")
+    paris = load("b")
     assert berlin.serial < paris.serial and paris.iqn == f"iqn.2026-11.org.pairvol:paris-2-{paris.serial}"
     tags = [[group.tag for group in all_portal_groups(each.portals, each.portal_groups)] for each in (berlin, paris)]
     assert tags == [[1], [2]]
@@ -96,7 +97,8 @@ def test_repeated_init_keeps_identity_and_settings_and_can_correct_the_address(
 
 @pytest.mark.usefixtures("without_etcd")
 def test_directory_of_another_site_is_refused(run: Run, refused: Refused, init: str) -> None:
-    token, foreign = run(init)["token"], run(init.replace("--state-dir a", "--state-dir c"))["token"]
+    token = run(init)["token"]
+    foreign = run(init.replace("--state-dir a", "--state-dir c"))["token"]
     run(f"join paris --address 127.0.0.2 --state-dir b {token}")
     assert "belongs to site berlin; choose an empty" in refused("init rome --address 127.0.0.1 --state-dir a")
     assert "belongs to site berlin" in refused(f"join paris --address 127.0.0.2 --state-dir a {token}")
@@ -114,7 +116,8 @@ def test_directory_of_another_site_is_refused(run: Run, refused: Refused, init: 
 
 def test_bad_input_gets_one_line_and_changes_nothing(run: Run, refused: Refused, init: str) -> None:
     first = run(init)
-    token, join = first["token"], "join paris --state-dir b --address"
+    token = first["token"]
+    join = "join paris --state-dir b --address"
     expired = replace(JoinToken.decode(token), expires_at=1).encode()
     for line, message in {
         f"{join} 127.0.0.2 {token[:-1]}": "mistyped or incomplete",
@@ -141,7 +144,8 @@ def test_password_in_a_witness_url_is_not_repeated(refused: Refused, init: str) 
 def test_init_that_crashes_at_any_write_is_completed_by_repeating_it(
     run: Run, init: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replace_file, allowed = SiteDirectory._replace_file, 0
+    replace_file = SiteDirectory._replace_file
+    allowed = 0
 
     def crash(*arguments) -> None:
         nonlocal allowed
@@ -151,7 +155,8 @@ def test_init_that_crashes_at_any_write_is_completed_by_repeating_it(
 
     monkeypatch.setattr(SiteDirectory, "_replace_file", crash)
     for writes in range(4):
-        allowed, line = writes, f"{init} --witness http://192.0.2.9 --state-dir {writes}"
+        allowed = writes
+        line = f"{init} --witness http://192.0.2.9 --state-dir {writes}"
         with pytest.raises(SystemError):
             run(line)
         serial = run(line)["serial"]

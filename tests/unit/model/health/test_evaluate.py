@@ -26,7 +26,8 @@ from target.model.health.headline import select_volumes
 from target.model.health.report import Health, Kind, Level
 from tests.support.health import P_VOL
 
-GIB, DAY = 1 << 30, 86400
+GIB = 1 << 30
+DAY = 86400
 URL = "https://192.0.2.9:2379"
 DB = VolumeFacts("db", 0, 100 * GIB, "db")
 LINK = LinkFacts("berlin", "30096", is_up=True)

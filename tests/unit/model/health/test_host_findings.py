@@ -11,7 +11,9 @@ from target.model.health.report import Kind
 from tests.support.health import P_VOL
 
 NODE = "iqn.2026-11.org.example:node"
-DB, NOTHING, ALL = AccessFacts(NODE, (0,)), AccessFacts(NODE, ()), AccessFacts("iqn.2026-11.org.example:*")
+DB = AccessFacts(NODE, (0,))
+NOTHING = AccessFacts(NODE, ())
+ALL = AccessFacts("iqn.2026-11.org.example:*")
 OTHER = AccessFacts("iqn.2026-11.org.other:node", ())
 BERLIN = SiteFacts("berlin", "1", (VolumeFacts("db", 0, 1 << 24, "db"),), LinkFacts("paris", "2", is_up=True))
 PARIS = SiteFacts("paris", "2", BERLIN.volumes)
@@ -42,7 +44,8 @@ def list_findings(berlin: SiteFacts, paris: SiteFacts, *, is_active_active: bool
     ],
 )
 def test_rules_that_admit_a_host_at_one_site_are_reported(at_berlin, at_paris, expected) -> None:
-    berlin, paris = replace(BERLIN, access=at_berlin), replace(PARIS, access=at_paris)
+    berlin = replace(BERLIN, access=at_berlin)
+    paris = replace(PARIS, access=at_paris)
     assert list_findings(berlin, paris) == expected
     assert list_findings(berlin, paris, is_active_active=False) == []
 

@@ -10,7 +10,8 @@ from target.model.health.report import Health, Kind
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 
 BACKUP = ScheduleStatus(ScheduleKind.BACKUP, "shop", 300, since=0, vault="oslo", newest_at=1000)
-SNAPSHOTS, VAULT = replace(BACKUP, kind=ScheduleKind.SNAPSHOT), replace(BACKUP, kind=ScheduleKind.VAULT)
+SNAPSHOTS = replace(BACKUP, kind=ScheduleKind.SNAPSHOT)
+VAULT = replace(BACKUP, kind=ScheduleKind.VAULT)
 INACTIVE = replace(BACKUP, is_active=False)
 
 

@@ -27,7 +27,8 @@ from target.model.management.catalog_version import CatalogVersion, Outline
 from target.model.management.witness import WitnessSettings
 
 DEPTH = int(os.environ.get("PAIRVOL_CATALOG_DEPTH", "4"))
-NAME, DB = "node", VolumeMapping("1", "db")
+NAME = "node"
+DB = VolumeMapping("1", "db")
 _Merge = Callable[[CatalogVersion, CatalogVersion], CatalogVersion]
 
 
@@ -49,7 +50,8 @@ class Copy:
     seen: frozenset[Command]
 
     def list_changes(self, number: int) -> Iterator["Copy"]:
-        host, account = self.version.catalog.hosts.get(NAME), Account(NAME, str(number))
+        host = self.version.catalog.hosts.get(NAME)
+        account = Account(NAME, str(number))
         changes: dict[str, Host | None] = {"add": Host(chap=account)}
         if host is not None:
             mapping = {"unmap" if host.mappings else "map": replace(host, mappings=host.mappings ^ {DB})}
@@ -62,7 +64,8 @@ class Copy:
         def list_valid(verbs: tuple[str, ...], *undoing: str) -> list[Command]:
             return [each for each in self.seen if each.verb in verbs and not each.is_undone(self.seen, *undoing)]
 
-        host, has_removal = self.version.catalog.hosts.get(NAME), any(each.verb == "remove" for each in self.seen)
+        host = self.version.catalog.hosts.get(NAME)
+        has_removal = any(each.verb == "remove" for each in self.seen)
         if host is None:
             assert has_removal, "a lost host"
             return
@@ -95,7 +98,8 @@ def search(merge: _Merge, depth: int) -> int:
     frontier: list[tuple[Copy, ...]] = [(start, start, start)]
     visited = set[object]()
     for number in range(1, depth + 1):
-        frontier, states = [], frontier
+        states = frontier
+        frontier = []
         for state in (each for before in states for each in list_successors(before, number, merge)):
             if (key := tuple((copy.version.digest, copy.seen) for copy in state)) not in visited:
                 visited.add(key)
@@ -166,7 +170,8 @@ def test_secret_that_a_restored_site_sets_later_replaces_one_with_a_longer_histo
         return version.commit(Catalog(hosts={NAME: Host(chap=Account(NAME, str(now)))}), str(now), now)
 
     backup = rotate(CatalogVersion(), 1.0)
-    leaked, restored = rotate(rotate(backup, 2.0), 3.0), rotate(backup, 4.0)
+    leaked = rotate(rotate(backup, 2.0), 3.0)
+    restored = rotate(backup, 4.0)
     assert leaked.merge(restored).catalog == restored.catalog
 
 

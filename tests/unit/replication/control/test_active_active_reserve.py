@@ -28,8 +28,10 @@ from tests.support.two_sites.reserving_hosts import (
     host,
 )
 
-RESERVE, RELEASE = bytes.fromhex("160000000000"), bytes.fromhex("170000000000")
-RESERVE_10, RELEASE_10 = bytes.fromhex("56000000000000000000"), bytes.fromhex("57000000000000000000")
+RESERVE = bytes.fromhex("160000000000")
+RELEASE = bytes.fromhex("170000000000")
+RESERVE_10 = bytes.fromhex("56000000000000000000")
+RELEASE_10 = bytes.fromhex("57000000000000000000")
 READ_KEYS = bytes.fromhex("5e0000000000000fff")
 
 

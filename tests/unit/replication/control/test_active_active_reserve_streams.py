@@ -13,7 +13,8 @@ from tests.support.two_sites.array import Site, sleep
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 from tests.support.two_sites.reserving_hosts import GOOD, READ, WRITE, Host, check_reservation_updates, host
 
-RESERVE, RELEASE = bytes.fromhex("160000000000"), bytes.fromhex("170000000000")
+RESERVE = bytes.fromhex("160000000000")
+RELEASE = bytes.fromhex("170000000000")
 LOST = TaskOutcome(ScsiStatus.TASK_ABORTED)
 STREAM_SECONDS = 0.08
 
@@ -67,7 +68,8 @@ class Hosts:
 
     def exchange_heartbeats(self) -> None:
         """Simulate a heartbeat in each direction."""
-        here, there = self.pair.a.replica.peer.heartbeat, self.pair.b.replica.peer.heartbeat
+        here = self.pair.a.replica.peer.heartbeat
+        there = self.pair.b.replica.peer.heartbeat
         assert here is not None and there is not None
         here.last_received, there.last_received = there.next_sequence(), here.next_sequence()
 

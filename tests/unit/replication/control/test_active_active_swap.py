@@ -28,7 +28,8 @@ async def pair() -> AsyncIterator[ActiveActive]:
 
 
 async def test_swap_stays_in_pair_and_keeps_the_arbiter(pair: ActiveActive) -> None:
-    before, saves = pair.a.replica.record.committed, len(pair.a.disk.records)
+    before = pair.a.replica.record.committed
+    saves = len(pair.a.disk.records)
     assert plan_takeover(pair.b.control.status(), force=False).method is TakeoverMethod.SWAP
     writes = asyncio.gather(write_with_retry(pair, pair.a, 2, "at a"), write_with_retry(pair, pair.b, 3, "at b"))
     assert await pair.b.do(PairVerb.SWAP_RESYNC) == before.epoch + 1

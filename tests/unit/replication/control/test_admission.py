@@ -170,7 +170,8 @@ async def copy_manager_answer(client: Host, cdb: bytes) -> Answer:
 async def test_conflict_is_held_until_the_replica_is_known_to_be_current(winner: str, expected: Answer) -> None:
     """The link is silent, and B has not noticed yet."""
     async with active_active_pair() as pair:
-        holder, client = host(pair.a, "holder", 1), host(pair.b, "client", 2)
+        holder = host(pair.a, "holder", 1)
+        client = host(pair.b, "client", 2)
         assert (await holder.register(), await holder.reserve()) == (GOOD, GOOD)
         with pair.wire.delay_frames_from(pair.a.name):
             write = asyncio.create_task(client.answer(WRITE, bytes(BLOCK)))

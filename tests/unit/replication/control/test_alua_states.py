@@ -25,7 +25,8 @@ from tests.support.two_sites.reserving_hosts import Host
 REPORT = bytes.fromhex("a30a00000000000010000000")
 STATE_CHANGED = 0x2A06
 TAGS = {"a": 1, "b": 2}
-OPTIMIZED, NON_OPTIMIZED = AccessState(0), AccessState(1)
+OPTIMIZED = AccessState(0)
+NON_OPTIMIZED = AccessState(1)
 
 
 def host(site: Site, name: str, key: int, port: int = 1) -> Host:
@@ -128,7 +129,9 @@ async def send_verb(requester: Host, verb: PairOut) -> None:
 async def test_state_change_raises_one_unit_attention_on_all_but_requesting_nexus(pair: Pair) -> None:
     await pair.mirror()
     await pair.a.do(PairVerb.SPLIT)
-    at_a, at_b, requester = host(pair.a, "a", 0), host(pair.b, "b", 0), host(pair.b, "c", 0)
+    at_a = host(pair.a, "a", 0)
+    at_b = host(pair.b, "b", 0)
+    requester = host(pair.b, "c", 0)
     assert await pair.a.write(0, "to be fetched")
     pair.b.disk.volume.hold("write")
     await send_verb(requester, PairOut.SWAP_RESYNC)
@@ -153,7 +156,8 @@ async def test_state_change_raises_one_unit_attention_on_all_but_requesting_nexu
 async def test_unit_attention_is_raised_exactly_if_the_report_has_changed(near: bool | None) -> None:
     async with active_active_pair() as pair:
         give_each_array_a_port_group(pair)
-        server, client = pair.b.server, host(pair.b, "client", 0, port=2)
+        server = pair.b.server
+        client = host(pair.b, "client", 0, port=2)
         sync = AluaSync(server.port_groups, server.peer_port_groups, lambda frame: None)
         peer_standby = encode_target_port_groups([TargetPortGroup(1, AccessState.STANDBY, (1,))])
 
@@ -170,7 +174,8 @@ async def test_unit_attention_is_raised_exactly_if_the_report_has_changed(near: 
             "port group of the peer": lambda: sync.receive(Frame(FrameType.PORT_GROUPS, payload=peer_standby)),
             "same port group again": lambda: sync.receive(Frame(FrameType.PORT_GROUPS, payload=peer_standby)),
         }
-        before, changes = bytes((await client.run(REPORT)).data_in), 0
+        before = bytes((await client.run(REPORT)).data_in)
+        changes = 0
         for name, step in steps.items():
             if (pending := step()) is not None:
                 await pending
@@ -178,7 +183,8 @@ async def test_unit_attention_is_raised_exactly_if_the_report_has_changed(near: 
             is_raised = await client.answer(REPORT) == (6, STATE_CHANGED)
             now = bytes((await client.run(REPORT)).data_in)
             assert is_raised is (now != before), name
-            before, changes = now, changes + is_raised
+            before = now
+            changes = changes + is_raised
         assert changes == (6 if near else 3)
 
 

@@ -13,7 +13,8 @@ class Array:
     """One array, whose frames are delivered to its peer synchronously."""
 
     def __init__(self, *groups: int) -> None:
-        self.own, self.other = TargetPortGroups(groups), TargetPortGroups(())
+        self.own = TargetPortGroups(groups)
+        self.other = TargetPortGroups(())
         self.exchange = AluaSync(self.own, self.other, self.send)
         self.peer: Array
         self.sent = 0

@@ -76,7 +76,8 @@ async def test_released_quorum_pair_is_armed_after_resync() -> None:
 async def test_takeover_at_stale_replica_requires_force_and_changes_wwid(crashed: str) -> None:
     """B learns on reconnect that it is stale, and the link fails again before any data is copied."""
     pair = Pair(quorum=False)
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     for site in (a, b):
         site.identity = replace(site.identity, volume_id=site.serial)
     async with pair:
@@ -117,7 +118,8 @@ async def test_takeover_at_in_sync_replica_keeps_wwid() -> None:
 async def test_s_vol_is_marked_stale_before_unmirrored_write_completes() -> None:
     """The S-VOL's disk fails while the link stays up."""
     pair = await mirroring()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     b.disk.volume.fail("write")
     pair.wire.delivered.clear()
     assert await a.write(3, "only at A")
@@ -149,7 +151,8 @@ async def test_stale_notification_does_not_deadlock_with_state_change() -> None:
 async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:
     """A mirrored write has left write-intent bits, but no write was acknowledged by one replica alone."""
     pair = await mirroring()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     assert await a.write(3, "both")
     await a.crash()
     await pair.quiet()
@@ -167,7 +170,8 @@ async def test_equal_copies_are_no_split_brain_after_a_crash() -> None:
 @pytest.mark.parametrize("split", [False, True])
 async def test_writes_held_only_by_superseded_replica_are_not_overwritten(split: bool) -> None:
     pair = await mirroring()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     if split:
         await a.do(PairVerb.SPLIT)
         await pair.until(PairState.PSUS)
@@ -206,7 +210,8 @@ async def test_group_resyncs_in_one_epoch_except_for_split_pairs() -> None:
 
 async def test_resync_is_retried_while_volume_is_busy() -> None:
     pair = await mirroring()
-    resume, slept = asyncio.Event(), list[float]()
+    resume = asyncio.Event()
+    slept: list[float] = []
 
     async def sleep(seconds: float) -> None:
         slept.append(seconds)
@@ -225,7 +230,8 @@ async def test_resync_is_retried_while_volume_is_busy() -> None:
 async def test_claim_withdrawn_while_in_doubt_does_not_block_resync() -> None:
     """B has committed the claim of A's host, A is still in doubt, and the host has withdrawn the claim."""
     pair = Pair()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     async with pair:
         enable_auto_resync(a, b)
         await pair.arm()

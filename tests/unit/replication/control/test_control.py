@@ -171,7 +171,8 @@ async def test_claim_fails_while_owners_release_is_being_committed(pair: Pair) -
 
 
 async def test_claim_waits_only_for_saves_of_withdrawals(pair: Pair) -> None:
-    replica, nexus = pair.a.replica, pair.a.nexus()
+    replica = pair.a.replica
+    nexus = pair.a.nexus()
     pair.a.state_dir.running.clear()
     vote = {"quorum0": replace(replica.record.committed, epoch=replica.record.committed.epoch + 1)}
     voting = asyncio.create_task(pair.a.control.group.votes.prepare(vote))
@@ -353,7 +354,8 @@ async def test_crash_at_any_point_of_claim_keeps_agreement_and_data(pair: Pair, 
     await asyncio.gather(claiming, return_exceptions=True)
     await site.start()
     await pair.connect()
-    a, b = pair.a.replica, pair.b.replica
+    a = pair.a.replica
+    b = pair.b.replica
     assert a.record.committed == b.record.committed
     assert not a.is_in_doubt and not b.is_in_doubt
     assert b.record.committed.epoch >= epoch

@@ -131,7 +131,8 @@ async def test_withdrawal_is_saved_again_after_cancelled_save_cleared_it(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A timeout cancels a request, but the request's save may still reach the disk."""
-    replica, nexus = pair.b.replica, pair.b.nexus()
+    replica = pair.b.replica
+    nexus = pair.b.nexus()
     await pair.b.control.withdraw(nexus)
     del replica.saving.withdrawn_claims[nexus]  # simulate a new claim
     saving = asyncio.create_task(pair.b.control.group.replicas.save_swap_doubt(["quorum0"]))

@@ -41,7 +41,8 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ActiveActive]:
 
 async def register(holder_site: Site, rival_site: Site, kind: int = EXCLUSIVE_ACCESS) -> tuple[Host, Host]:
     """Return the holder of a new persistent reservation, and another registrant."""
-    holder, rival = host(holder_site, "holder", 1), host(rival_site, "rival", 2)
+    holder = host(holder_site, "holder", 1)
+    rival = host(rival_site, "rival", 2)
     assert (await holder.register(), await rival.register(), await holder.reserve(kind)) == (GOOD, GOOD, GOOD)
     return holder, rival
 
@@ -157,7 +158,8 @@ async def test_forwarded_batch_of_a_lost_link_does_not_outlive_a_standalone_pree
 @SITES
 async def test_preempt_and_abort_waits_for_all_pieces_of_a_long_forwarded_write(pair: ActiveActive, name: str) -> None:
     holder, rival = await register(pair.b, getattr(pair, name))
-    window, count = SendWindow(), 3 * MIN_WINDOW_BYTES // BLOCK
+    window = SendWindow()
+    count = 3 * MIN_WINDOW_BYTES // BLOCK
     window.piece_bytes = MIN_WINDOW_BYTES
     pair.b.array.link.scheduler.set_window(window)
     blocker = await pair.a.replica.range_lock.acquire(0, BLOCK)  # only the first piece waits

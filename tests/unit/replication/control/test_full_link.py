@@ -69,7 +69,8 @@ async def test_long_queued_write_is_forwarded_only_if_its_host_replies_to_a_ping
 
     pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))
     write = await queue_write(pair.b, "new")
-    at_a, at_b = pair.a.replica.peer.heartbeat, pair.b.replica.peer.heartbeat
+    at_a = pair.a.replica.peer.heartbeat
+    at_b = pair.b.replica.peer.heartbeat
     assert at_a is not None and at_b is not None
     at_a.on_disconnected()  # expires all earlier heartbeats
     at_b.last_received = at_a.next_sequence()
@@ -80,7 +81,8 @@ async def test_long_queued_write_is_forwarded_only_if_its_host_replies_to_a_ping
 
 @pytest.mark.parametrize(("name", "kind"), [("a", FrameType.WRITE), ("b", FrameType.FORWARD_WRITES)])
 async def test_long_write_crosses_a_slow_link_in_pieces(pair: ActiveActive, name: str, kind: FrameType) -> None:
-    site, window = getattr(pair, name), SendWindow()
+    site = getattr(pair, name)
+    window = SendWindow()
     window.piece_bytes = MIN_WINDOW_BYTES
     site.array.link.scheduler.set_window(window)
     count = 2 * MIN_WINDOW_BYTES // BLOCK + 1
@@ -114,7 +116,8 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
     pair: ActiveActive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A unit attention means that the command was not executed."""
-    window, receive = SendWindow(), pair.a.array.receive
+    window = SendWindow()
+    receive = pair.a.array.receive
     window.piece_bytes = MIN_WINDOW_BYTES
     pair.b.array.link.scheduler.set_window(window)
     pair.b.server.nexus_established(pair.b.nexus())
@@ -134,7 +137,9 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
 async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_to_a_ping(
     pair: ActiveActive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    receive, at_a, at_b = pair.a.array.receive, pair.a.replica.peer.heartbeat, pair.b.replica.peer.heartbeat
+    receive = pair.a.array.receive
+    at_a = pair.a.replica.peer.heartbeat
+    at_b = pair.b.replica.peer.heartbeat
 
     async def ping_nexus(nexus: ITNexus) -> bool:
         return True
@@ -157,7 +162,8 @@ async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_
 async def test_write_that_leaves_the_fast_path_does_not_keep_its_share_of_the_link(
     pair: ActiveActive, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site, window = getattr(pair, name), SendWindow()
+    site = getattr(pair, name)
+    window = SendWindow()
     window.free_bytes = BLOCK
     site.array.link.scheduler.set_window(window)
     for fast_path in (site.control.pair.p_vol, site.control.pair.s_vol.forwarded_writes):
@@ -171,12 +177,10 @@ async def test_long_write_with_a_refused_piece_is_sent_again_and_never_gets_busy
     pair: ActiveActive, monkeypatch: pytest.MonkeyPatch, refusals: int, status: ScsiStatus
 ) -> None:
     """BUSY would mean that nothing was written."""
-    window, receive, at_a, at_b = (
-        SendWindow(),
-        pair.a.array.receive,
-        pair.a.replica.peer.heartbeat,
-        pair.b.replica.peer.heartbeat,
-    )
+    window = SendWindow()
+    receive = pair.a.array.receive
+    at_a = pair.a.replica.peer.heartbeat
+    at_b = pair.b.replica.peer.heartbeat
     window.piece_bytes = MIN_WINDOW_BYTES
     pair.b.array.link.scheduler.set_window(window)
     is_refused = iter([False, True] * refusals)
@@ -187,7 +191,8 @@ async def test_long_write_with_a_refused_piece_is_sent_again_and_never_gets_busy
     async def expire_second_piece(frame: Frame) -> None:
         assert at_a is not None and at_b is not None
         if frame.type is FrameType.FORWARD_WRITES and next(is_refused, False):
-            frame.offset_bytes, at_b.last_received = 0, at_a.next_sequence()
+            frame.offset_bytes = 0
+            at_b.last_received = at_a.next_sequence()
         await receive(frame)
 
     pair.b.server.transports.append(SimpleNamespace(ping_nexus=ping_nexus))

@@ -194,7 +194,8 @@ async def until_p_vol(site: Site) -> None:
 
 async def test_leader_that_failed_to_save_commit_recovers_while_group_vote_is_pending(group: Group) -> None:
     """Otherwise each array would wait forever for the other's vote, because the link is up and no handshake occurs."""
-    here, there = group.a.members, group.b.members
+    here = group.a.members
+    there = group.b.members
     for pair in ("data", "index"):
         await here[pair].do(PairVerb.CREATE, remote_p_vol=True)
     creating = asyncio.create_task(here["log"].do(PairVerb.CREATE, remote_p_vol=True))
@@ -357,7 +358,8 @@ async def test_takeover_at_both_arrays_is_split_brain_despite_different_epochs(w
 @pytest.mark.parametrize("fault", ["s_vol", "p_vol", "s_side"])
 async def test_a_fault_of_one_pair_suspends_all_before_its_write_is_acknowledged(group: Group, fault: str) -> None:
     await group.mirror()
-    data, log = group.a.members["data"], group.a.members["log"]
+    data = group.a.members["data"]
+    log = group.a.members["log"]
     if fault == "s_vol":
         group.b.members["data"].disk.volume.fail("write")
     elif fault == "s_side":

@@ -128,7 +128,8 @@ async def test_swap_of_the_group_is_refused_if_a_pair_joins_before_the_vote(grou
 
 
 async def test_fault_of_a_joining_pair_suspends_only_that_pair(group: GrowingGroup) -> None:
-    states, (new, _) = group.count_states(), await group.configure_both()
+    states = group.count_states()
+    new, _ = await group.configure_both()
     new.replica.copy.set_throttle(new.replica.copy.throttle.with_rate(1))
     await new.do(PairVerb.CREATE)
     await new.replica.suspend("a fault")

@@ -36,7 +36,8 @@ class Volume:
 
     @classmethod
     def of(cls, group: Group, pair: str) -> "Volume":
-        a, b = group.a.members[pair], group.b.members[pair]
+        a = group.a.members[pair]
+        b = group.b.members[pair]
         return cls(a, b, host(a, f"{pair}-a", 0xA), host(b, f"{pair}-b", 0xB))
 
     async def holds(self, holder: Host) -> None:
@@ -74,7 +75,8 @@ async def test_claim_conflicts_only_with_registrations_of_quorum_volume(
     await data.holds(data.at_a)
     registered = host(quorum, "x", 0xE)
     assert await registered.register() is GOOD
-    epochs, table = group.a.epochs, agreed_reservations(data)
+    epochs = group.a.epochs
+    table = agreed_reservations(data)
 
     async def claim() -> int:
         return await quorum.do(PairVerb.SWAP_RESYNC, claim=quorum.nexus(), group=grouped)

@@ -48,7 +48,8 @@ async def test_pair_grows_to_its_smaller_volume_and_stays_failover_ready(
     active_active: ActiveActive, order: str
 ) -> None:
     first, second = (getattr(active_active, name) for name in order)
-    arbiter, records = first.replica.record.committed.arbiter, len(active_active.a.disk.records)
+    arbiter = first.replica.record.committed.arbiter
+    records = len(active_active.a.disk.records)
     for site in (first, second):
         site.server.nexus_established(site.nexus())
     await first.grow(2 * NEW)
@@ -69,7 +70,8 @@ async def test_pair_grows_to_its_smaller_volume_and_stays_failover_ready(
 
 
 async def test_old_content_of_the_added_range_is_equal_before_hosts_see_it(active_active: ActiveActive) -> None:
-    a, b = active_active.a, active_active.b
+    a = active_active.a
+    b = active_active.b
     await grow_both(active_active)
     await a.disk.volume.write(OLD, block("kept") + bytes(3 * REGION_BYTES))
     await b.disk.volume.write(OLD, b"x" * (NEW - OLD))
@@ -86,7 +88,8 @@ async def test_old_content_of_the_added_range_is_equal_before_hosts_see_it(activ
 async def test_failed_copy_of_the_added_range_is_retried_without_suspending_the_pair(
     active_active: ActiveActive,
 ) -> None:
-    a, b = active_active.a, active_active.b
+    a = active_active.a
+    b = active_active.b
     await grow_both(active_active)
     await a.disk.volume.write(OLD, block("kept"))
     b.disk.volume.fail("write", at=OLD)
@@ -135,7 +138,8 @@ async def test_size_never_decreases_when_an_array_dies_during_growth(
 
 
 async def test_write_forwarded_to_the_added_range_waits_for_the_leaders_commit(active_active: ActiveActive) -> None:
-    a, b = active_active.a, active_active.b
+    a = active_active.a
+    b = active_active.b
     await grow_both(active_active)
     await active_active.until_proposed()
     a.state_dir.running.clear()
@@ -181,7 +185,8 @@ async def test_only_volumes_of_equal_size_are_paired_and_a_delete_serves_the_who
 
 
 async def test_growth_of_a_split_pair_starts_again_after_the_peer_has_lost_power(pair: Pair) -> None:
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     await pair.arm()
     await grow_both(pair)
     await a.disk.volume.write(OLD, b"x" * (NEW - OLD))
@@ -234,7 +239,8 @@ async def test_s_vol_does_not_grow_alone(pair: Pair) -> None:
 
 @pytest.mark.parametrize("source", [Side.P_VOL, Side.S_VOL])
 async def test_growth_alone_does_not_outrank_a_takeover_at_the_partitioned_peer(pair: Pair, source: Side) -> None:
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     await pair.mirror()
     await pair.disconnect()
     await b.do(PairVerb.TAKEOVER)

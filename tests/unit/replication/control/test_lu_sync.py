@@ -15,10 +15,15 @@ from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
 from tests.support.two_sites.reserving_hosts import UNIT_ATTENTION, WRITE, Host, host
 
-PARAMETERS_CHANGED, RESET, BUS_RESET = 0x2A01, 0x2903, 0x2902
-PROTECTED, STOPPED = (7, 0x2702), (2, 0x0402)
+PARAMETERS_CHANGED = 0x2A01
+RESET = 0x2903
+BUS_RESET = 0x2902
+PROTECTED = (7, 0x2702)
+STOPPED = (2, 0x0402)
 GOOD = ScsiStatus.GOOD
-START, STOP, RESERVE = bytes.fromhex("1b0000000100"), bytes.fromhex("1b0000000000"), b"\x16"
+START = bytes.fromhex("1b0000000100")
+STOP = bytes.fromhex("1b0000000000")
+RESERVE = b"\x16"
 
 
 async def started(*, quorum: bool) -> AsyncIterator[Pair]:
@@ -64,7 +69,9 @@ async def reset(site: Site, function: TaskFunction = TaskFunction.LOGICAL_UNIT_R
 @pytest.mark.parametrize("where", ["a", "b"])
 async def test_write_protection_holds_at_both_arrays(pair: Pair, where: str) -> None:
     sites = (pair.a, pair.b) if where == "a" else (pair.b, pair.a)
-    setter, beside, there = host(sites[0], "setter", 0), host(sites[0], "beside", 0), host(sites[1], "there", 0)
+    setter = host(sites[0], "setter", 0)
+    beside = host(sites[0], "beside", 0)
+    there = host(sites[1], "there", 0)
     await protect(setter)
     assert protected(pair) == (True, True), "before the answer"
     assert [await each.take_unit_attentions() for each in (setter, beside, there)] == [
@@ -150,7 +157,8 @@ async def test_mode_pages_survive_restart_of_one_array(pair: Pair, where: str) -
 
 async def test_concurrent_changes_at_both_arrays_converge(pair: Pair) -> None:
     """The change that reaches the P-VOL's array last wins."""
-    at_a, at_b = host(pair.a, "x", 0), host(pair.b, "y", 0)
+    at_a = host(pair.a, "x", 0)
+    at_b = host(pair.b, "y", 0)
     for _ in range(3):
         await asyncio.gather(protect(at_a), protect(at_b, protected=protected(pair) != (True, True)), reset(pair.b))
         await pair.quiet()

@@ -72,7 +72,8 @@ class Race:
     # Host actions
 
     async def claim(self) -> None:
-        site, host = self.site(), self.random.choice(["one", "two"])
+        site = self.site()
+        host = self.random.choice(["one", "two"])
         if not self.busy(site, host):
             self.spawn(self.claims(site, host), f"{site.name} {host}")
 
@@ -101,7 +102,8 @@ class Race:
         self.believers = {me: self.split_in_doubt}
 
     async def release(self) -> None:
-        site, host = self.site(), self.random.choice(["one", "two"])
+        site = self.site()
+        host = self.random.choice(["one", "two"])
         if self.busy(site, host):
             return
         self.history.append(f"{site.name} {host} releases")
@@ -109,7 +111,8 @@ class Race:
         self.spawn(site.control.on_release(site.nexus(host)), f"{site.name} {host}")
 
     async def write(self) -> None:
-        site, lba = self.site(), self.random.choice(LBAS)
+        site = self.site()
+        lba = self.random.choice(LBAS)
         self.number += 1
         text = f"{self.number} by {site.name}"
         earlier = self.possible[lba] - self.in_flight  # either of two overlapping writes may be applied last
@@ -199,7 +202,8 @@ class Race:
         for site in (pair.a, pair.b):
             site.times_out.clear()
         await pair.quiet()
-        a, b = pair.a.replica, pair.b.replica
+        a = pair.a.replica
+        b = pair.b.replica
         assert a.record.committed == b.record.committed, self.history
         assert not a.is_in_doubt and not b.is_in_doubt, self.history
         if a.state is PairState.PSUE or b.state is PairState.PSUE:

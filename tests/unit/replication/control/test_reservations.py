@@ -40,7 +40,8 @@ from tests.support.two_sites.reserving_hosts import (
     watch,
 )
 
-RESERVE_6, RELEASE_6 = bytes.fromhex("160000000000"), bytes.fromhex("170000000000")
+RESERVE_6 = bytes.fromhex("160000000000")
+RELEASE_6 = bytes.fromhex("170000000000")
 
 
 @dataclass
@@ -121,7 +122,8 @@ async def test_all_tg_pt_registers_only_ports_of_receiving_array(at: Setting) ->
 async def test_spec_i_pt_and_register_and_move_accept_initiator_port_ids(at: Setting) -> None:
     """A TransportID with only a device name is rejected, because it is ambiguous across two arrays."""
     friend = host(at.pair.b, "friend", 0xB)
-    port, device = TransportId(friend.nexus.initiator_name, friend.nexus.isid), TransportId("iqn.2026-11.x:y", None)
+    port = TransportId(friend.nexus.initiator_name, friend.nexus.isid)
+    device = TransportId("iqn.2026-11.x:y", None)
     for name, answer in ((device, (5, 0x2600)), (port, GOOD)):
         data = BasicParameters(0, 0xB, spec_i_pt=True, transport_ids=name.encode()).encode()
         assert await at.b.answer(bytes((0x5F, REGISTER, 0, 0, 0)) + len(data).to_bytes(4, "big"), data) == answer
@@ -393,7 +395,8 @@ async def test_leader_that_cannot_save_its_vote_sends_no_proposal(at: Setting) -
 @pytest.mark.parametrize("seed", range(12))
 async def test_repeated_preempts_with_link_loss_and_crashes_leave_one_holder(at: Setting, seed: int) -> None:
     """Two hosts keep preempting each other. They must never both have access, and the arrays must agree at the end."""
-    wire, pair = at.pair.wire, at.pair
+    wire = at.pair.wire
+    pair = at.pair
     for each in (at.a, at.b):
         assert await each.register() is GOOD
     assert await at.a.reserve() is GOOD

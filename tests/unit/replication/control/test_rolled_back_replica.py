@@ -16,7 +16,8 @@ from tests.support.two_sites.pairs import Pair, refusal
 async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
     """Restore ``site`` from an earlier snapshot and reconnect. Only the array ``detected_by`` records the rollback."""
     volume = bytes(await site.disk.volume.read(0, site.disk.volume.size_bytes))
-    record, pages = site.disk.record, deepcopy(site.disk.pages)
+    record = site.disk.record
+    pages = deepcopy(site.disk.pages)
     await pair.p_vol.write(1, "new")
     await pair.p_vol.volume.flush()
     await pair.p_vol.do(PairVerb.SPLIT)  # flushes both disks and clears the dirty bits
@@ -24,7 +25,8 @@ async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
     await pair.p_vol.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
     await site.crash()
-    site.disk.record, site.disk.pages = record, pages
+    site.disk.record = record
+    site.disk.pages = pages
     await site.disk.volume.write(0, volume)
     await site.start()
     detector = pair.a if detected_by == "a" else pair.b

@@ -63,7 +63,8 @@ def doubts(site: Site) -> bool:
 
 @pytest.mark.parametrize("crashed", [False, True])
 async def test_s_vol_rejects_writes_until_in_doubt_swap_commits(pair: Pair, crashed: bool) -> None:
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     assert await refusal(b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
     if crashed:
@@ -143,7 +144,8 @@ async def test_s_vols_of_group_are_writable_after_reconnect_if_request_was_lost(
 
 async def test_request_from_earlier_connection_is_dropped(pair: Pair) -> None:
     """The request states that the S-VOL is unwritten, but B accepts writes again once A reports no pending vote."""
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     held, writing = await start_blocked_write(pair, a)
     request = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
     await pair.quiet()  # the request waits at A for the write inside the gate
@@ -159,7 +161,8 @@ async def test_request_from_earlier_connection_is_dropped(pair: Pair) -> None:
 
 
 async def test_group_request_from_earlier_connection_is_dropped(group: Group) -> None:
-    a, b = group.a.members["index"], group.b.members["index"]
+    a = group.a.members["index"]
+    b = group.b.members["index"]
     held, writing = await start_blocked_write(group, a)
     request = asyncio.create_task(refusal(group.b.do(PairVerb.SWAP_RESYNC)))
     await group.quiet()
@@ -175,7 +178,8 @@ async def test_group_request_from_earlier_connection_is_dropped(group: Group) ->
 
 
 async def test_rejection_that_arrives_after_timeout_makes_s_vol_writable(pair: Pair) -> None:
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     held, writing = await start_blocked_write(pair, a)
     request = asyncio.create_task(refusal(b.do(PairVerb.SWAP_RESYNC)))
     await pair.quiet()
@@ -190,7 +194,8 @@ async def test_rejection_that_arrives_after_timeout_makes_s_vol_writable(pair: P
 
 
 async def test_rejection_keeps_s_vol_read_only_while_another_request_is_pending(pair: Pair) -> None:
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     held = [(0, 1 << 20)]
     assert a.replica.range_lock.try_acquire(held)
     async with a.replica.change_lock:
@@ -212,7 +217,8 @@ async def test_rejection_keeps_s_vol_read_only_while_another_request_is_pending(
 async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
     """At the reconnect, A's vote could still become durable. The owner's claim needs no vote from the peer."""
     pair = Pair()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     async with pair:
         await pair.arm()
         await a.claim()
@@ -236,7 +242,8 @@ async def test_a_vote_that_could_not_be_saved_leaves_no_doubt() -> None:
 
 
 async def test_swap_request_is_rejected_if_epoch_has_changed(pair: Pair) -> None:
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     a.state_dir.running.clear()
     resyncing = asyncio.create_task(refusal(a.do(PairVerb.RESYNC)))
     await pair.quiet()

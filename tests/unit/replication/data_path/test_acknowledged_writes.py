@@ -319,10 +319,12 @@ async def test_write_blocked_by_fence_level_is_retryable_during_grace_period(
     fence: FenceLevel,
 ) -> None:
     """A link flap must not cause an I/O error; a lasting link loss must."""
-    pair, now = Pair(fence), [100.0]
+    pair = Pair(fence)
+    now = [100.0]
     async with pair:
         await pair.mirror()
-        pair.a.replica.peer.clock, pair.a.replica.peer.grace_seconds = lambda: now[0], 20.0
+        pair.a.replica.peer.clock = lambda: now[0]
+        pair.a.replica.peer.grace_seconds = 20.0
         pair.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
         for now[0] in (100.0, 119.9):
             with pytest.raises(InTransition):

@@ -13,7 +13,8 @@ from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive
 
-WRITE_ATOMIC, READ = "9c00 0000000000000008 0000 0002 0000", "2800 00000008 00 0002 00"
+WRITE_ATOMIC = "9c00 0000000000000008 0000 0002 0000"
+READ = "2800 00000008 00 0002 00"
 DATA = b"n" * 2 * BLOCK
 
 
@@ -29,7 +30,9 @@ async def pair() -> AsyncIterator[ActiveActive]:
 
 def pause_in_atomic_write(site: Site) -> tuple[asyncio.Event, asyncio.Event]:
     """Make the site's atomic writes set the first event after one block, and wait for the second."""
-    volume, paused, resume = site.disk.volume, asyncio.Event(), asyncio.Event()
+    volume = site.disk.volume
+    paused = asyncio.Event()
+    resume = asyncio.Event()
 
     async def write_atomic(offset_bytes: int, data: Buffer) -> None:
         await volume.write(offset_bytes, data[:BLOCK])

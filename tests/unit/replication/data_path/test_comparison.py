@@ -220,7 +220,8 @@ async def test_link_loss_leaves_uncompared_regions_out_of_sync(
     pair: CrashedPair, requests: int, delivered: bool
 ) -> None:
     await pair.crash()
-    is_digest, seen = is_type(FrameType.DIGEST), iter(range(1, 100))
+    is_digest = is_type(FrameType.DIGEST)
+    seen = iter(range(1, 100))
     pair.wire.cut_at(lambda frame: is_digest(frame) and next(seen) == requests, delivered=delivered)
     await pair.begin_resync()
     assert pair.a.replica.state is PairState.PSUE

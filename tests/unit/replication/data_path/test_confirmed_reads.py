@@ -76,7 +76,8 @@ async def texts(*reads: "Completion[str] | None") -> list[str]:
 
 @pytest.mark.parametrize("name", ["a", "b"])
 async def test_reads_of_one_loop_iteration_share_one_confirm_frame(pair: ActiveActive, name: str) -> None:
-    site, confirms = getattr(pair, name), record_confirms(pair)
+    site = getattr(pair, name)
+    confirms = record_confirms(pair)
     assert await texts(*(submit_read(site, 1) for _ in range(5))) == ["old"] * 5
     assert confirms == [0 if name == "a" else 5 * 16], "only the P-VOL's array tracks in-flight writes"
 

@@ -43,7 +43,8 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
 
 async def start_commands(pair: Pair, kind: str) -> list[tuple[ScsiTask, "asyncio.Task[TaskOutcome]"]]:
     """Start commands that together zero the whole volume, and let them run until all of them wait."""
-    sender, tasks = host(pair.a, "trim", 0), []
+    sender = host(pair.a, "trim", 0)
+    tasks = []
     for lba in range(0, COMMANDS * COMMAND_BLOCKS, COMMAND_BLOCKS):
         if kind == "UNMAP":
             parameters = struct.pack(">HH4xQI4x", 22, 16, lba, COMMAND_BLOCKS)

@@ -267,7 +267,8 @@ async def test_disk_error_at_p_vol_fails_forwarded_write(pair: ActiveActive, fau
 async def test_write_is_retryable_while_peer_takes_over_from_failed_disk(pair: ActiveActive, name: str) -> None:
     """MEDIUM ERROR would make the hosts remount their file systems read-only."""
     pair.a.disk.volume.fail("write")
-    site, answers = (pair.a, pair.b)[name == "b"], set[str]()
+    site = (pair.a, pair.b)[name == "b"]
+    answers: set[str] = set()
 
     async def good() -> bool:
         outcome = await execute(site, "2a000000000100000100", block("new"))

@@ -47,7 +47,8 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[ActiveActive]:
             site.disk.volume.enable_fast_path()
     async with pair:
         window = SendWindow()
-        window.piece_bytes, window.free_bytes = MIN_WINDOW_BYTES, 1 << 30
+        window.piece_bytes = MIN_WINDOW_BYTES
+        window.free_bytes = 1 << 30
         pair.b.array.link.scheduler.set_window(window)
         yield pair
 
@@ -157,7 +158,8 @@ async def test_command_waits_for_both_disks(pair: ActiveActive, kind: str, site:
 
 async def test_unmap_of_two_ranges_waits_for_the_second(pair: ActiveActive) -> None:
     await pair.mirror()
-    disk, data = pair.a.disk.volume, unmap_parameter_list([(3, 2), (9, 2)])
+    disk = pair.a.disk.volume
+    data = unmap_parameter_list([(3, 2), (9, 2)])
     disk.on_call = lambda call: disk.hold("unmap") if call.offset_bytes == 9 * BLOCK else None
     running = asyncio.ensure_future(execute(pair.b, "42000000000000002800", data))
     await pair.quiet()

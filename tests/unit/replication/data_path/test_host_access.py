@@ -21,7 +21,11 @@ from tests.support.two_sites.reserving_hosts import READ, WRITE, host
 
 Step = Callable[[Pair], Awaitable[object]]
 
-GOOD, NO_DATA, UNAVAILABLE, STANDBY, PROTECTED = "good", (2, 0x0400), (2, 0x040C), (2, 0x040B), (7, 0x2700)
+GOOD = "good"
+NO_DATA = (2, 0x0400)
+UNAVAILABLE = (2, 0x040C)
+STANDBY = (2, 0x040B)
+PROTECTED = (7, 0x2700)
 NO_SENSE = (0, 0)
 ALL = (GOOD, GOOD, GOOD)
 NONE = (NO_DATA, STANDBY, UNAVAILABLE)

@@ -71,7 +71,8 @@ async def test_status_matches_the_effect_if_the_link_fails_at_any_frame(
     answers = []
     for lost_frame in count():
         async with active_active_pair() as pair:
-            client, victim = host(getattr(pair, site), "client", 1), host(pair.b, "victim", 2)
+            client = host(getattr(pair, site), "client", 1)
+            victim = host(pair.b, "victim", 2)
             assert await write(pair.a, 0, "a") and (await client.register(), await victim.register()) == (GOOD, GOOD)
             await pair.quiet()
             pair.wire.cut_at(is_frame_number(lost_frame), delivered=False)

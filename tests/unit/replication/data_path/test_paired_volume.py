@@ -152,7 +152,8 @@ async def test_fast_path_write_is_not_started_without_its_preconditions(pair: Pa
 
 async def test_fast_path_write_reaches_no_disk_before_its_write_intent(pair: Pair) -> None:
     await pair.mirror()
-    before, pair.a.state_dir.error = pair.a.stored(0), MediumFailure("EIO")
+    before = pair.a.stored(0)
+    pair.a.state_dir.error = MediumFailure("EIO")
     completion = submit_text(pair, "second")
     assert completion is not None
     with pytest.raises(MediumFailure):
@@ -282,7 +283,8 @@ async def test_s_vol_applies_long_write_in_pieces(pair: Pair, monkeypatch: pytes
     """A volume limits the length of a write that it executes without a worker thread."""
     await pair.mirror()
     monkeypatch.setattr(s_vol, "_MAX_INLINE_WRITE_BYTES", BLOCK)
-    volume, payload = pair.b.disk.volume, b"".join(map(block, "abc"))[: 2 * BLOCK + 512]
+    volume = pair.b.disk.volume
+    payload = b"".join(map(block, "abc"))[: 2 * BLOCK + 512]
     frame = replicated(pair, offset_bytes=BLOCK, length_bytes=len(payload), payload=payload)
     assert pair.b.control.pair.s_vol.try_apply_write(frame)
     assert volume.calls[-3:] == [Call("write", lba * BLOCK, BLOCK) for lba in (1, 2, 3)]

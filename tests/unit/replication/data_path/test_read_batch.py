@@ -69,7 +69,8 @@ def count_confirms(pair: ActiveActive) -> int:
 
 @pytest.mark.parametrize("name", ["a", "b"])
 async def test_batch_is_confirmed_once_after_the_disk_has_read_it(pair: ActiveActive, name: str) -> None:
-    site, before = getattr(pair, name), count_confirms(pair)
+    site = getattr(pair, name)
+    before = count_confirms(pair)
     reading = submit(site, 3, 0, 1, 1)
     await pair.quiet()
     assert count_confirms(pair) == before
@@ -111,7 +112,8 @@ async def test_batch_that_the_disk_gives_up_is_returned_for_individual_retries(p
 
 
 async def test_disk_watchdog_ends_a_stalled_read(pair: ActiveActive) -> None:
-    reading, watchdog = submit(pair.a, 1), pair.a.replica.watched_disk
+    reading = submit(pair.a, 1)
+    watchdog = pair.a.replica.watched_disk
     for _ in range(DISK_IO_TIMEOUT_TICKS + 1):
         watchdog.tick()
     result = await asyncio.wait_for(reading, 10)

@@ -16,7 +16,10 @@ from tests.support.two_sites.array import block
 from tests.support.two_sites.pairs import Pair
 from tests.support.two_sites.reserving_hosts import GOOD, READ, WRITE, Host, host
 
-MISCOMPARE, PROTECTED, ABORTED, NOT_READY = (0xE, 0x1D00), (7, 0x2700), (0xB, 0x0000), (2, 0x0400)
+MISCOMPARE = (0xE, 0x1D00)
+PROTECTED = (7, 0x2700)
+ABORTED = (0xB, 0x0000)
+NOT_READY = (2, 0x0400)
 COMPARE_AND_WRITE = bytes((0x89, 0)) + bytes(11) + b"\x01"
 ORWRITE = bytes((0x8B, 0)) + bytes(11) + b"\x01"
 
@@ -127,7 +130,8 @@ async def test_queued_command_of_former_owner_is_aborted(cdb: bytes, data: bytes
     """The command has passed the access check and waits for the range lock while the owner changes."""
     async with Pair(quorum=True) as pair:
         await pair.mirror()
-        former, latter = host(pair.a, "former", 1), host(pair.a, "latter", 2)
+        former = host(pair.a, "former", 1)
+        latter = host(pair.a, "latter", 2)
         for owner in (former, latter):
             await pair.split()
             await pair.a.do(PairVerb.RESYNC, claim=owner.nexus)

@@ -56,7 +56,8 @@ async def test_zeros_are_written_to_an_unpaired_volume(pair: Pair) -> None:
 
 async def test_snapshots_keep_the_old_data(pair: Pair) -> None:
     await pair.mirror()
-    sites, name = (pair.a, pair.b), pair.a.identity.volume_name
+    sites = (pair.a, pair.b)
+    name = pair.a.identity.volume_name
     numbers = [await site.array.snapshots.create([name], name, "nightly") for site in sites]
     await zero(pair.a)
     await check_zeroed(*sites)

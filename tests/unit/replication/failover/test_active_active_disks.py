@@ -40,7 +40,8 @@ async def hanging(pair: ActiveActive, site: Site) -> None:
 async def test_stalled_p_vol_disk_fails_over_to_peer(pair: ActiveActive, host: str) -> None:
     """The stalled write may complete after the peer has newer data, so the resync must overwrite it."""
     assert await write(pair.a, 1, "old")
-    site, disk = {"a": pair.a, "b": pair.b}[host], pair.a.disk.volume
+    site = {"a": pair.a, "b": pair.b}[host]
+    disk = pair.a.disk.volume
     disk.hold("write")
     late = asyncio.create_task(execute(site, "2a000000000100000100", block("late")))
     await hanging(pair, pair.a)

@@ -23,7 +23,8 @@ def _is_write(frame: Frame) -> bool:
 
 def _next_answer(pair: ActiveActive, fragment: bytes = b"") -> Condition:
     """Return a condition that matches the ANSWER to the next PROPOSE whose payload contains ``fragment``."""
-    wire, answers = pair.wire, answers_proposal(pair.wire)
+    wire = pair.wire
+    answers = answers_proposal(pair.wire)
     before = len(wire.delivered)
 
     def condition(frame: Frame) -> bool:
@@ -225,7 +226,8 @@ async def test_replica_with_lost_writes_yields_tiebreak(pair: ActiveActive) -> N
 
 async def test_fenced_array_rejects_registrations(pair: ActiveActive) -> None:
     """Otherwise hosts at both arrays could each obtain an exclusive reservation."""
-    here, there = host(pair.a, "a", 0xA), host(pair.b, "b", 0xB)
+    here = host(pair.a, "a", 0xA)
+    there = host(pair.b, "b", 0xB)
     pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
     await wait_until(lambda: pair.b.replica.is_standalone, what="B takes over")

@@ -137,7 +137,8 @@ async def test_write_is_not_acknowledged_alone_before_the_whole_group_is_suspend
 
 async def test_pair_in_copy_does_not_let_group_bypass_tiebreak(group: ActiveActiveGroup) -> None:
     """Hosts at the peer may still read the other pairs under a lease."""
-    data, log = group.a.members["data"], group.a.members["log"]
+    data = group.a.members["data"]
+    log = group.a.members["log"]
     await data.do(PairVerb.SPLIT)
     await write_with_retry(group, data, 0, "to be copied")
     group.b.members["data"].disk.volume.hold("write")

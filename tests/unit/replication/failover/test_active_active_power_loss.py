@@ -61,7 +61,8 @@ async def test_array_that_was_flushed_takes_over(pair: ActiveActive, host: str, 
 @pytest.mark.parametrize("returning", ["a", "b"])
 @pytest.mark.parametrize("host", ["a", "b"])
 async def test_array_with_an_unflushed_write_is_fenced(pair: ActiveActive, host: str, returning: str) -> None:
-    site, writer = getattr(pair, returning), getattr(pair, host)
+    site = getattr(pair, returning)
+    writer = getattr(pair, host)
     assert await write(writer, 1, "flushed")
     await writer.volume.flush()
     assert await write(writer, 1, "cached")

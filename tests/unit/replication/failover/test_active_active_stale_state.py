@@ -92,7 +92,8 @@ async def test_host_cannot_write_before_its_array_learns_of_new_owner(quorum: Ac
 
 async def test_host_cannot_write_before_its_array_learns_of_write_protection(pair: ActiveActive) -> None:
     await take_over(pair, pair.a)
-    near, far = host(pair.a, "near", 1), host(pair.b, "far", 2)
+    near = host(pair.a, "near", 1)
+    far = host(pair.b, "far", 2)
     control = bytearray(pair.a.lu.mode_pages[0x0A])
     control[4] |= 0x08  # SWP
     assert await near.answer(bytes((0x15, 0x10, 0, 0, 4 + len(control))), bytes(4) + control) == GOOD

@@ -55,7 +55,8 @@ async def test_takeover_is_rejected_while_peer_is_reachable() -> None:
 
 async def test_former_p_vol_is_superseded_on_reconnect_and_rejects_promotion() -> None:
     pair = await cut_pair()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     await b.do(PairVerb.TAKEOVER)
     assert await b.write(1, "b's")
     await pair.connect()
@@ -75,7 +76,8 @@ async def test_former_p_vol_is_superseded_on_reconnect_and_rejects_promotion() -
 @pytest.mark.parametrize("good", [Side.P_VOL, Side.S_VOL])
 async def test_writes_at_both_arrays_are_split_brain_until_source_is_named(good: Side) -> None:
     pair = await cut_pair()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     await b.do(PairVerb.TAKEOVER)
     assert await a.write(100, "a's") and await b.write(200, "b's")
     await pair.connect()
@@ -117,7 +119,8 @@ async def test_takeover_at_p_vol_blocked_by_fence_level_allows_writes() -> None:
 async def test_takeover_at_both_arrays_requires_delete_and_create(deleted_at: str) -> None:
     """The documented recovery is a forced delete at either array, then a create at the array with the good data."""
     pair = await cut_pair()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     await a.do(PairVerb.TAKEOVER)
     await b.do(PairVerb.TAKEOVER)
     assert await a.write(100, "a's") and await b.write(200, "b's")
@@ -184,7 +187,8 @@ async def test_takeover_at_both_arrays_is_split_brain_whichever_epoch_is_higher(
 async def test_takeover_saved_only_after_reconnect_is_detected_as_split_brain(proposed: bool) -> None:
     """A advertises its old epoch, so B, whose epoch is higher, has already completed its handshake."""
     pair = await cut_pair()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     for _ in range(2):
         await b.do(PairVerb.TAKEOVER)
     a.state_dir.running.clear()
@@ -212,7 +216,8 @@ async def test_takeover_saved_only_after_reconnect_is_detected_as_split_brain(pr
 
 async def test_forced_takeover_at_superseded_replica_does_not_demote_peer() -> None:
     pair = await cut_pair()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     await b.do(PairVerb.TAKEOVER)
     await pair.connect()
     await pair.disconnect()
@@ -231,7 +236,8 @@ async def test_forced_takeover_at_superseded_replica_does_not_demote_peer() -> N
 
 async def test_forced_delete_and_takeover_at_peer_cause_split_brain() -> None:
     pair = await cut_pair()
-    a, b = pair.a, pair.b
+    a = pair.a
+    b = pair.b
     await a.do(PairVerb.DELETE, force=True)
     await b.do(PairVerb.TAKEOVER)
     assert await b.write(200, "b's")
@@ -257,7 +263,8 @@ def skip_agreement_check(pair: Pair) -> None:
 async def test_takeover_supersedes_in_doubt_vote_of_peer() -> None:
     async with Pair(quorum=False) as pair:
         await pair.arm()
-        a, b = pair.a, pair.b
+        a = pair.a
+        b = pair.b
         pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
         assert await refusal(a.do(PairVerb.RESYNC)) is Refusal.NO_VOTE
         await pair.quiet()
@@ -297,7 +304,8 @@ def test_takeover_at_inconsistent_replica_requires_force() -> None:
 
 
 def test_takeover_epoch_is_higher_than_prepared_epoch() -> None:
-    committed, prepared = PairEpoch(5, "a", PairState.PSUS), PairEpoch(6, "b", PairState.COPY)
+    committed = PairEpoch(5, "a", PairState.PSUS)
+    prepared = PairEpoch(6, "b", PairState.COPY)
     record = PairRecord(committed, PairState.PSUE, prepared, was_in_sync=True)
     assert make_takeover_epoch(record, PairRequest(PairVerb.TAKEOVER, "a"), other_serial="b").epoch == 7
 

@@ -45,7 +45,8 @@ async def test_peer_that_never_reads_answers_is_disconnected(
     """The link must also reconnect afterwards."""
     async with two_ends(certificates(tmp_path) if with_tls else None) as (a, b):
         b.stream.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 20_000)
-        cut, stream = b.connection, b.stream
+        cut = b.connection
+        stream = b.stream
         stop_reading(a, monkeypatch)
         answers: list[asyncio.Future[Frame]] = []
         async with asyncio.timeout(30):
@@ -75,7 +76,8 @@ async def test_slow_reader_is_not_disconnected(with_tls: bool, tmp_path: Path) -
             a.transport.send(Frame(FrameType.ANSWER, request=frame.request))
 
         a.transport.on_frame = answer_briefly
-        connection, was_behind = b.connection, False
+        connection = b.connection
+        was_behind = False
         async with asyncio.timeout(60):
             own = [send_write(b, MEBIBYTE) for _ in range(8)]  # over the limit, but requests do not count
             waiting = [send_write(a, MEBIBYTE // 8) for _ in range(8)]
@@ -88,7 +90,8 @@ async def test_slow_reader_is_not_disconnected(with_tls: bool, tmp_path: Path) -
 
 
 def test_sent_answers_leave_the_backlog() -> None:
-    unread, answer = AnswerBacklog(), Frame(FrameType.ANSWER, payload=bytes(MEBIBYTE))
+    unread = AnswerBacklog()
+    answer = Frame(FrameType.ANSWER, payload=bytes(MEBIBYTE))
     for _ in range(3):
         unread.add(answer)
         unread.on_queued(MEBIBYTE)

@@ -29,23 +29,25 @@ def shake_hands(dialer: LinkTls, listener: LinkTls) -> tuple[TlsStream, TlsStrea
 
 
 def test_old_and_new_certificate_are_both_accepted_while_pinned(tmp_path: Path) -> None:
-    listener, old, new = generate_certificate("b"), generate_certificate("a"), generate_certificate("a")
+    listener = generate_certificate("b")
+    old = generate_certificate("a")
+    new = generate_certificate("a")
     for dialer in (old, new):
         client, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, old, new))
         assert client.find_mismatch("b") is None and server.find_mismatch("a") is None
 
 
 def test_certificate_that_is_not_pinned_is_rejected(tmp_path: Path) -> None:
-    listener, old, new = generate_certificate("b"), generate_certificate("a"), generate_certificate("a")
+    listener = generate_certificate("b")
+    old = generate_certificate("a")
+    new = generate_certificate("a")
     with pytest.raises(ssl.SSLCertVerificationError):
         shake_hands(load(tmp_path, old, listener), load(tmp_path, listener, new))
 
 
 def test_certificate_from_a_clock_in_2012_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    listener, clock = (
-        generate_certificate("b"),
-        SimpleNamespace(now=lambda zone: datetime.datetime(2012, 1, 1, tzinfo=zone)),
-    )
+    listener = generate_certificate("b")
+    clock = SimpleNamespace(now=lambda zone: datetime.datetime(2012, 1, 1, tzinfo=zone))
     monkeypatch.setattr(tls, "datetime", SimpleNamespace(datetime=clock, UTC=datetime.UTC))
     dialer = generate_certificate("a")
     _, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, dialer))

@@ -310,7 +310,8 @@ class Waiting:
     """A connection with three requests in flight and a fake clock."""
 
     def __init__(self, connection: LinkConnection, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.now, self.connection = 1000.0, connection
+        self.now = 1000.0
+        self.connection = connection
         monkeypatch.setattr(time, "monotonic", lambda: self.now)
         for _ in range(3):
             connection.send_request(Frame(FrameType.WRITE, payload=b"x"), lambda answer: None)
@@ -361,7 +362,9 @@ def test_ping_reports_receive_progress() -> None:
 @pytest.mark.parametrize("queued", [0, 3])
 def test_forwarded_write_on_a_stalled_disk_blocks_no_other_frame(kind: FrameType, queued: int) -> None:
     async def main(loop: HandoffLoop) -> None:
-        disk, data, written = Disk(), b"x" * MEBIBYTE, list[bytes]()
+        disk = Disk()
+        data = b"x" * MEBIBYTE
+        written: list[bytes] = []
         async with two_ends() as (a, b):
             answer = b.received
 
@@ -392,7 +395,9 @@ def test_answer_whose_callback_stalls_keeps_its_payload_and_blocks_no_other_fram
     has_tls: bool, tmp_path: Path
 ) -> None:
     async def main(loop: HandoffLoop) -> None:
-        disk, data, written = Disk(), b"x" * MEBIBYTE, asyncio.Future[bytes]()
+        disk = Disk()
+        data = b"x" * MEBIBYTE
+        written = asyncio.Future[bytes]()
 
         def write(reply: Frame | LinkDown) -> None:
             call_blocking(loop, disk.write, "")
@@ -412,7 +417,8 @@ def test_answer_whose_callback_stalls_keeps_its_payload_and_blocks_no_other_fram
 async def test_tls_close_notify_ends_the_connection(tmp_path: Path) -> None:
     """OpenSSL ignores all later bytes, which would otherwise accumulate."""
     async with two_ends(certificates(tmp_path)) as (a, b):
-        sender, receiver = a.connection._tls, b.connection
+        sender = a.connection._tls
+        receiver = b.connection
         assert sender is not None
         with pytest.raises(ssl.SSLWantReadError):
             sender._session.unwrap()

@@ -11,7 +11,8 @@ from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import MediumFailure
 from target.replication.link.generation_exchange import GenerationExchange
 
-A, B = "30095", "30096"
+A = "30095"
+B = "30096"
 
 
 class Store:
@@ -27,7 +28,8 @@ class Store:
         return self.counts
 
     async def save_generation(self, peer_serial: str, counts: Generation) -> None:
-        hold, self.hold = self.hold, None
+        hold = self.hold
+        self.hold = None
         await (asyncio.sleep(0) if hold is None else hold.wait())
         if self.fails:
             raise MediumFailure("full")
@@ -38,7 +40,8 @@ class Side:
     """One array's end of the exchange; releasing ``ticks`` triggers its next periodic check for new requests."""
 
     def __init__(self, serials: tuple[str, str], store: Store) -> None:
-        self.serials, self.store = serials, store
+        self.serials = serials
+        self.store = store
         self.requests = count()
         self.other: Side
         self.highest_sent = 0
@@ -68,7 +71,8 @@ async def quiet() -> None:
 @asynccontextmanager
 async def linked(a_store: Store, b_store: Store) -> AsyncIterator[tuple[Side, Side, frozenset[str]]]:
     """Connect two arrays; yield both and the serial numbers of those detected as rolled back."""
-    a, b = Side((A, B), a_store), Side((B, A), b_store)
+    a = Side((A, B), a_store)
+    b = Side((B, A), b_store)
     a.other, b.other = b, a
     found = a.exchange.detect_rollback(b.hello())
     assert found == b.exchange.detect_rollback(a.hello()), "both must see the same"
@@ -90,7 +94,8 @@ async def work(side: Side) -> None:
 
 
 async def test_rollback_to_before_a_connection_is_detected() -> None:
-    a, b = Store(), Store()
+    a = Store()
+    b = Store()
     async with linked(a, b):
         pass
     backup = b.counts
@@ -104,7 +109,8 @@ async def test_rollback_to_before_a_connection_is_detected() -> None:
 
 
 async def test_rollback_to_the_middle_of_a_connection_is_detected() -> None:
-    a, b = Store(), Store()
+    a = Store()
+    b = Store()
     async with linked(a, b) as (first, _, _):
         await work(first)
         snapshots = a.counts, b.counts
@@ -120,7 +126,8 @@ async def test_rollback_to_the_middle_of_a_connection_is_detected() -> None:
 
 
 async def test_restored_array_jumps_past_the_generation_known_to_its_peer() -> None:
-    a, b = Store(), Store()
+    a = Store()
+    b = Store()
     for _ in range(5):
         async with linked(a, b):
             pass
@@ -131,7 +138,8 @@ async def test_restored_array_jumps_past_the_generation_known_to_its_peer() -> N
 
 
 async def test_idle_link_does_not_advance_the_generation() -> None:
-    a, b = Store(), Store()
+    a = Store()
+    b = Store()
     async with linked(a, b) as (first, second, _):
         for side in (first, second):
             side.ticks.release()
@@ -144,7 +152,8 @@ async def test_idle_link_does_not_advance_the_generation() -> None:
 
 
 async def test_generation_that_cannot_be_saved_is_not_sent() -> None:
-    a, b = Store(), Store()
+    a = Store()
+    b = Store()
     async with linked(a, b) as (first, _, _):
         a.fails = True
         known = b.counts.peer
@@ -160,7 +169,8 @@ async def test_generation_that_cannot_be_saved_is_not_sent() -> None:
 
 async def test_slow_save_does_not_overwrite_a_newer_generation() -> None:
     """Found by the simulator: the next handshake wrongly detected a rollback."""
-    a, b = Store(), Store()
+    a = Store()
+    b = Store()
     async with linked(a, b) as (_, second, _):
         second.ticks.release()
         await quiet()
@@ -178,7 +188,8 @@ async def test_slow_save_does_not_overwrite_a_newer_generation() -> None:
 
 
 async def test_replaced_peer_is_not_detected_as_rolled_back() -> None:
-    a, b = Store(), Store()
+    a = Store()
+    b = Store()
     async with linked(a, b) as (first, _, _):
         first.exchange.reset_peer()
         assert not first.exchange.detect_rollback(Hello(B, A, (), generation=Generation()))
@@ -191,7 +202,8 @@ def test_hello_carries_the_generation() -> None:
 
 async def test_advance_requested_during_a_save_is_not_dropped() -> None:
     """If the link then stays idle, a backup from before the request would otherwise pass as current."""
-    a, b = Store(), Store()
+    a = Store()
+    b = Store()
     async with linked(a, b) as (first, second, _):
         await work(first)
         b.hold = saved = asyncio.Event()

@@ -25,7 +25,8 @@ async def test_mismatch_is_reported_until_both_ends_have_changed(first: int, tmp
     tls = certificates(tmp_path)
     async with two_ends() as ends:
         a, b = ends
-        address, connection = b.transport.listen_address, a.connection
+        address = b.transport.listen_address
+        connection = a.connection
         ends[first].transport.reconfigure([address], tls[first])
         await until_reported(ends, "could not reconnect")
         ends[1 - first].transport.reconfigure([address], tls[1 - first])
@@ -39,7 +40,9 @@ async def test_mismatch_is_reported_until_both_ends_have_changed(first: int, tmp
 async def test_listener_moves_without_closing_the_connection() -> None:
     async with two_ends() as ends:
         a, b = ends
-        old, new, connection = b.transport.listen_address, ("127.0.0.1", free_port()), a.connection
+        old = b.transport.listen_address
+        new = ("127.0.0.1", free_port())
+        connection = a.connection
         await b.transport.listen(new)
         b.transport.reconfigure([old], None)
         await until_reported(ends, f"127.0.0.1:{old[1]} cannot be reached: Connection refused")

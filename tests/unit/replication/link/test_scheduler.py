@@ -12,7 +12,8 @@ from target.replication.link.scheduler import LinkScheduler, Traffic
 from target.replication.link.send_window import TARGET_DELAY_SECONDS, SendWindow
 from tests.simulation.event_loop import VirtualLoop
 
-KIB, MIB = 1 << 10, 1 << 20
+KIB = 1 << 10
+MIB = 1 << 20
 PEER_CLOCK_OFFSET = -12345.0
 
 
@@ -20,9 +21,11 @@ class Direction:
     """One direction of a link with an unlimited buffer. It drives the scheduler as ``LinkConnection`` does."""
 
     def __init__(self, rate: float, latency: float) -> None:
-        self.rate, self.latency = rate, latency
+        self.rate = rate
+        self.latency = latency
         self.back: Direction = self
-        self.scheduler, self.window = LinkScheduler(), SendWindow()
+        self.scheduler = LinkScheduler()
+        self.window = SendWindow()
         self.delivered: Counter[tuple[str, Traffic]] = Counter()
         self.longest_queue_seconds = 0.0
         self._loop = asyncio.get_running_loop()
@@ -62,7 +65,8 @@ class Direction:
     async def write(self, pair: str, traffic: Traffic, length_bytes: int) -> None:
         with self.scheduler.transfer(pair, traffic) as transfer:
             while length_bytes:
-                piece, acknowledged = await transfer.admit(length_bytes, is_divisible=True), asyncio.Event()
+                piece = await transfer.admit(length_bytes, is_divisible=True)
+                acknowledged = asyncio.Event()
                 self.carry(piece, partial(self.back.carry, 0, acknowledged.set))
                 self.scheduler.on_sent(piece)
                 if self.window.on_sent(piece):
@@ -89,7 +93,8 @@ class Direction:
 
 
 def make_link(rate: float, latency: float) -> tuple[Direction, Direction]:
-    out, back = Direction(rate, latency), Direction(rate, latency)
+    out = Direction(rate, latency)
+    back = Direction(rate, latency)
     out.connect(back)
     back.connect(out)
     return out, back

@@ -122,7 +122,8 @@ async def test_wrong_credentials_are_refused_with_the_reason_in_both_logs(
 ) -> None:
     setup_a, setup_b, reason_at_a, reason_at_b = REFUSED[name]
     other = Authority(tmp_path, "another-authority")
-    a, b = End(ENDS[0], setup_a(authority, other)), End(ENDS[1], setup_b(authority, other))
+    a = End(ENDS[0], setup_a(authority, other))
+    b = End(ENDS[1], setup_b(authority, other))
 
     def is_logged(peer: str, reason: str) -> bool:
         lines = [record.getMessage() for record in caplog.records if record.name == LOG]

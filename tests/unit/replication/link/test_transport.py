@@ -46,7 +46,8 @@ def frames(end: LinkProtocol, now: float = 0.0) -> list[Frame]:
 
 
 def opened(now: float = 0.0) -> tuple[LinkProtocol, LinkProtocol]:
-    a, b = LinkProtocol(HELLO_A, now), LinkProtocol(HELLO_B, now)
+    a = LinkProtocol(HELLO_A, now)
+    b = LinkProtocol(HELLO_B, now)
     for _ in range(2):
         a.receive_data(sent(b, now), now)
         b.receive_data(sent(a, now), now)
@@ -57,7 +58,8 @@ def opened(now: float = 0.0) -> tuple[LinkProtocol, LinkProtocol]:
 
 
 def test_handshake_opens_both_ends() -> None:
-    a, b = LinkProtocol(HELLO_A, 0), LinkProtocol(HELLO_B, 0)
+    a = LinkProtocol(HELLO_A, 0)
+    b = LinkProtocol(HELLO_B, 0)
     assert b.receive_data(sent(a), 0) == []
     assert a.receive_data(sent(b), 0) == [LinkOpened(HELLO_B)]
     assert b.receive_data(sent(a), 0) == [LinkOpened(HELLO_A)]
@@ -66,14 +68,16 @@ def test_handshake_opens_both_ends() -> None:
 
 
 def test_link_does_not_open_at_an_array_that_its_peer_refuses() -> None:
-    a, b = LinkProtocol(HELLO_A, 0), LinkProtocol(HELLO_B, 0, "the identity of a lost array")
+    a = LinkProtocol(HELLO_A, 0)
+    b = LinkProtocol(HELLO_B, 0, "the identity of a lost array")
     assert a.receive_data(sent(b), 0) == []
     b.receive_data(sent(a), 0)
     assert [type(event) for event in a.receive_data(sent(b), 0)] == [LinkFailed]
 
 
 def test_link_opens_at_neither_end_if_one_direction_drops_large_packets() -> None:
-    a, b = LinkProtocol(HELLO_A, 0), LinkProtocol(HELLO_B, 0)
+    a = LinkProtocol(HELLO_A, 0)
+    b = LinkProtocol(HELLO_B, 0)
     assert a.receive_data(sent(b), 0) == []
     assert b.receive_data(sent(a)[:9000], 0) == []
     assert a.receive_data(sent(b), 0) == []
@@ -278,7 +282,8 @@ class End:
 
 @contextlib.asynccontextmanager
 async def two_ends() -> AsyncIterator[tuple[End, End, int]]:
-    a, b = End(HELLO_A), End(HELLO_B)
+    a = End(HELLO_A)
+    b = End(HELLO_B)
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
     assert b.transport._server is not None
     port = b.transport._server.sockets[0].getsockname()[1]
@@ -312,7 +317,8 @@ async def test_pair_added_during_the_handshake_restarts_the_handshake_of_its_who
     """The peer has blocked all pairs of the group, because the HELLO lacked one of them."""
     old = replace(ADVERTISED, name="db", group="shop"), replace(ADVERTISED, name="mail", group="office")
     versions = iter([old])
-    a, b = End(HELLO_A), End(HELLO_B)
+    a = End(HELLO_A)
+    b = End(HELLO_B)
     a.transport._get_pairs = lambda: next(versions, (*old, replace(ADVERTISED, name="logs", group="shop")))
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
     await a.transport.start(("127.0.0.1", 0), b.transport.listen_address)
@@ -367,7 +373,8 @@ async def test_stalled_request_is_answered_with_disk_stalled(
 ) -> None:
     late: list[int] = []
     async with two_ends() as (a, b, _):
-        b.transport.is_dispensable, b.transport.on_disk_stall = lambda pair: active_active, late.append
+        b.transport.is_dispensable = lambda pair: active_active
+        b.transport.on_disk_stall = late.append
         b.let.clear()
         before = time.monotonic()
         answer = a.transport.request(Frame(kind, pair=7))
@@ -385,7 +392,9 @@ async def test_read_whose_answer_waits_for_a_full_link_does_not_time_out() -> No
         b.let.clear()
         answer = asyncio.ensure_future(a.transport.request(Frame(FrameType.READ, pair=7)))
         b.transport.on_answer_ready((await b.handling.get()).request)
-        at_a, at_b, later = a.transport._connection, b.transport._connection, time.monotonic() + 60
+        at_a = a.transport._connection
+        at_b = b.transport._connection
+        later = time.monotonic() + 60
         assert at_a is not None and at_b is not None
         b.transport.time_out_stalled(at_b, later)
         at_a._check_timeouts(later)

@@ -126,7 +126,8 @@ class _Discarding:
 
 def memory_bytes(root: object) -> int:
     """Return the size of all objects that ``root`` holds."""
-    seen, waiting = {}, [root]
+    seen = {}
+    waiting = [root]
     while waiting:
         each = waiting.pop()
         if id(each) not in seen:
@@ -142,7 +143,8 @@ def memory_bytes(root: object) -> int:
 
 async def test_10_tib_pair_needs_less_than_40_mib() -> None:
     """The worst case: all pages are partly out of sync, and random writes continue while a checkpoint never ends."""
-    random, bitmap = Random(1), DirtyBitmap(10 << 40)
+    random = Random(1)
+    bitmap = DirtyBitmap(10 << 40)
     bitmap.set_each(list(range(PAGE_REGIONS - 1, bitmap.region_count, PAGE_REGIONS)))
     dirty = DirtyRegions(bitmap, _Discarding())
 
@@ -178,7 +180,8 @@ async def test_save_exact_waits_for_a_removal_that_is_already_being_saved(
 async def test_long_range_is_checked_once_per_extent(
     dirty: DirtyRegions, store: BitmapStore, monkeypatch: pytest.MonkeyPatch, is_mirrored: bool
 ) -> None:
-    activate, activated = active_extents.ActiveExtents.activate, list[int]()
+    activate = active_extents.ActiveExtents.activate
+    activated: list[int] = []
 
     def record(extents: active_extents.ActiveExtents, extent: int, extent_count: int) -> None:
         activated.append(extent)

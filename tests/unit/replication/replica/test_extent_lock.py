@@ -16,13 +16,15 @@ def list_bytes(extents: Extents) -> list[int]:
 
 @given(st.lists(_EXTENTS | st.integers(0, 10), max_size=40))
 def test_lock_agrees_with_a_set_of_bytes(steps: list[Extents | int]) -> None:
-    lock, held = ExtentLock(), list[Extents]()
+    lock = ExtentLock()
+    held: list[Extents] = []
     for step in steps:
         if isinstance(step, int):
             if held:
                 lock.release(held.pop(step % len(held)))
             continue
-        wanted, locked = list_bytes(step), {each for extents in held for each in list_bytes(extents)}
+        wanted = list_bytes(step)
+        locked = {each for extents in held for each in list_bytes(extents)}
         assert lock.is_free(step) is locked.isdisjoint(wanted)
         is_possible = locked.isdisjoint(wanted) and len(set(wanted)) == len(wanted)
         assert lock.try_acquire(step) is is_possible
@@ -37,8 +39,10 @@ async def start(lock: ExtentLock, offset: int, length: int) -> "asyncio.Task[Ext
 
 async def test_waiting_request_is_not_overtaken() -> None:
     lock = ExtentLock()
-    left, right = await lock.acquire(0, 1), await lock.acquire(1, 1)
-    wide, narrow = await start(lock, 0, 3), await start(lock, 1, 1)
+    left = await lock.acquire(0, 1)
+    right = await lock.acquire(1, 1)
+    wide = await start(lock, 0, 3)
+    narrow = await start(lock, 1, 1)
     assert not lock.try_acquire([(2, 1)]) and lock.try_acquire([(3, 1)])
     lock.release(right)
     await asyncio.sleep(0)
@@ -51,7 +55,8 @@ async def test_waiting_request_is_not_overtaken() -> None:
 async def test_cancelled_request_unblocks_later_ones() -> None:
     lock = ExtentLock()
     await lock.acquire(0, 1)
-    wide, narrow = await start(lock, 0, 2), await start(lock, 1, 1)
+    wide = await start(lock, 0, 2)
+    narrow = await start(lock, 1, 1)
     wide.cancel()
     assert await narrow == [(1, 1)]
 

@@ -100,7 +100,8 @@ async def test_restart_while_suspended_resyncs_active_extents_only_after_a_crash
 
 
 async def test_pair_is_flushed_and_its_log_emptied_only_after_an_idle_period(pair: Pair) -> None:
-    cleaner, peer_disk = pair.a.control.pair.intent_cleaner, pair.b.disk.volume
+    cleaner = pair.a.control.pair.intent_cleaner
+    peer_disk = pair.b.disk.volume
     peer_disk.calls.clear()
     cleaner.end_period()
     await pair.quiet()

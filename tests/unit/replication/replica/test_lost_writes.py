@@ -35,13 +35,15 @@ class LosingDisk(FakeDisk):
         return bool(self._writes.lost_ranges)
 
     def clear_lost_writes(self) -> bool:
-        had_lost_writes, self.error_pending = self.has_lost_writes or self.error_pending, False
+        had_lost_writes = self.has_lost_writes or self.error_pending
+        self.error_pending = False
         self._writes.clear_lost()
         return had_lost_writes
 
     def fail_writeback(self) -> None:
         """Fail a background writeback. Its data stays readable, in pages that count as clean."""
-        self._unflushed, self.error_pending = [], True
+        self._unflushed = []
+        self.error_pending = True
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
         await super().write(offset_bytes, data)
@@ -188,7 +190,9 @@ async def test_first_resync_after_disk_repair_ignores_old_writeback_error(pair: 
     volume = pair.volumes[bad]
     volume.bad = True
     assert await outcome(pair.site(bad).volume.flush()) is MediumFailure
-    volume.bad, volume.error_pending = False, True  # the disk failed again, and no flush has reported it
+    # the disk failed again, and no flush has reported it
+    volume.bad = False
+    volume.error_pending = True
     await pair.quiet()
     await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL if bad == "a" else Side.P_VOL)
     await pair.quiet()
@@ -226,7 +230,8 @@ async def test_data_copied_from_failed_replica_is_rewritten_to_its_disk(pair: Lo
     """The data may come from a page cache that wrongly treats it as written (simulator seed 1126)."""
     await pair.mirror()
     assert await pair.a.write(7, "acknowledged")
-    volume, site = pair.volumes[source], pair.site(source)
+    volume = pair.volumes[source]
+    site = pair.site(source)
     volume.bad = True
     assert await outcome(site.volume.flush()) is MediumFailure
     volume.bad = False
@@ -365,7 +370,8 @@ async def test_replica_recovers_when_lost_ranges_are_rewritten(pair: LosingPair,
 async def test_replica_that_loses_more_writes_during_recovery_stays_failed(pair: LosingPair) -> None:
     await pair.mirror()
     await lose_at_a(pair)
-    replica, volume = pair.a.replica, pair.volumes["a"]
+    replica = pair.a.replica
+    volume = pair.volumes["a"]
     await volume.write(7 * BLOCK, block("again"))
     async with replica.saving.lock:
         healing = asyncio.create_task(replica.flush())
@@ -400,7 +406,8 @@ async def test_loss_before_restart_is_not_repaired_by_later_writes(pair: LosingP
 
 @pytest.mark.parametrize("requester", ["a", "b"])
 async def test_create_from_volume_with_lost_writes_is_rejected(pair: LosingPair, requester: str) -> None:
-    volume, site = pair.volumes["a"], pair.site(requester)
+    volume = pair.volumes["a"]
+    site = pair.site(requester)
     volume.bad = True
     await volume.write(0, block("not flushed"))
     assert await outcome(volume.flush()) is MediumFailure

@@ -15,8 +15,12 @@ from target.scsi.unit.task import ScsiTask
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.pairs import Group, Pair, refusal
 
-GOOD, BUSY, CONFLICT = ScsiStatus.GOOD, ScsiStatus.BUSY, ScsiStatus.RESERVATION_CONFLICT
-RESERVE, RELEASE, WRITE = bytes([0x16, 0, 0, 0, 0, 0]), bytes([0x17, 0, 0, 0, 0, 0]), bytes([0x2A, *bytes(7), 1, 0])
+GOOD = ScsiStatus.GOOD
+BUSY = ScsiStatus.BUSY
+CONFLICT = ScsiStatus.RESERVATION_CONFLICT
+RESERVE = bytes([0x16, 0, 0, 0, 0, 0])
+RELEASE = bytes([0x17, 0, 0, 0, 0, 0])
+WRITE = bytes([0x2A, *bytes(7), 1, 0])
 
 
 class Login:
@@ -75,7 +79,8 @@ async def test_new_login_of_the_owner_is_the_owner(pair: Pair, site: str, first:
 
 async def test_second_login_with_same_name_is_not_owner_while_owner_is_logged_in(pair: Pair) -> None:
     """Two machines may share an initiator name by mistake. They must not both win."""
-    old, new = await owner_at(pair), Login(pair.a, 2)
+    old = await owner_at(pair)
+    new = Login(pair.a, 2)
     pair.a.lu.reservation.clear()  # like a reset, so that only the ownership blocks the new login
     assert await new.run(WRITE) is CONFLICT
     assert await new.claim() is Refusal.MIRRORING
@@ -89,7 +94,9 @@ async def test_second_login_with_same_name_is_not_owner_while_owner_is_logged_in
 
 
 async def test_first_of_several_new_logins_is_owner_until_it_logs_out(pair: Pair) -> None:
-    old, second, third = await owner_at(pair), Login(pair.a, 2), Login(pair.a, 3)
+    old = await owner_at(pair)
+    second = Login(pair.a, 2)
+    third = Login(pair.a, 3)
     await old.out()
     assert await second.run(WRITE) is GOOD
     pair.a.lu.reservation.clear()
@@ -186,7 +193,8 @@ async def test_late_withdrawal_of_old_login_does_not_affect_new_login(pair: Pair
 
 
 async def test_the_reservation_moves_over_to_the_new_login(pair: Pair) -> None:
-    old, third = await owner_at(pair), Login(pair.a, 1, "third")
+    old = await owner_at(pair)
+    third = Login(pair.a, 1, "third")
     await old.out()
     new = Login(pair.a, 2)
     assert await new.run(WRITE) is GOOD
@@ -199,7 +207,8 @@ async def test_owner_named_in_forced_takeover_may_log_in_with_another_isid(pair:
     await pair.disconnect()
     named = ITNexus("iqn.2026-11.org.pairvol:host-b", bytes(6))
     await pair.b.do(PairVerb.TAKEOVER, claim=named)
-    third, new = Login(pair.b, 1, "third"), Login(pair.b, 2)
+    third = Login(pair.b, 1, "third")
+    new = Login(pair.b, 2)
     assert await third.run(WRITE) is CONFLICT
     assert await new.run(WRITE) is GOOD
 

@@ -15,7 +15,8 @@ from tests.support.two_sites.reserving_hosts import GOOD, WRITE, host
 
 WRITE_SAME_UNMAP = bytes.fromhex("41080000000000000100")
 PER_REGION = REGION_BYTES // BLOCK
-FETCHED, LEFT = 0, 5 * PER_REGION
+FETCHED = 0
+LEFT = 5 * PER_REGION
 """An LBA in a region that is fetched, and one in a region that the throttle holds back."""
 
 
@@ -300,7 +301,8 @@ async def test_swap_after_split_in_pair_state_keeps_s_vol_writes(pair: Pair) -> 
 
 
 async def test_group_swap_after_split_out_of_copy_is_rejected_as_both_written(group: Group) -> None:
-    a, b = group.a.members["data"], group.b.members["data"]
+    a = group.a.members["data"]
+    b = group.b.members["data"]
     volume = b.disk.volume
     await group.start()
     await group.suspend()

@@ -69,7 +69,10 @@ async def test_rate_change_applies_to_waiting_caller(rate: int, seconds: float) 
 def test_progress_reports_percent_rate_and_summary() -> None:
     progress = CopyProgress(total_regions=200, started_at=10.0)
     assert progress.percent(200) == 0
-    progress.copied_regions, progress.sent_bytes, progress.fetched_bytes, progress.hole_regions = 100, 4000, 2000, 7
+    progress.copied_regions = 100
+    progress.sent_bytes = 4000
+    progress.fetched_bytes = 2000
+    progress.hole_regions = 7
     assert progress.percent(100) == 50
     assert progress.percent(1) == 99 and progress.percent(0) == 100
     assert progress.rate(12.0) == 3000 and progress.rate(10.0) == 0
@@ -113,7 +116,9 @@ async def begun(window: CopyWindow) -> bool:
 @pytest.mark.parametrize(("bytes_per_second", "regions", "chunks"), [(50_000, 1, 1), (500_000, 2, 4), (1 << 30, 16, 4)])
 async def test_copy_window_adapts_to_link_bandwidth(bytes_per_second: int, regions: int, chunks: int) -> None:
     """The simulated link is a FIFO queue: each chunk waits for those sent before it."""
-    window, now, idle_from = CopyWindow(4, 16), 0.0, 0.0
+    window = CopyWindow(4, 16)
+    now = 0.0
+    idle_from = 0.0
     in_flight = deque[tuple[int, int, float, float]]()
     longest = most = largest = 0.0
     for turn in range(200):
@@ -123,7 +128,8 @@ async def test_copy_window_adapts_to_link_bandwidth(bytes_per_second: int, regio
             idle_from = max(idle_from, now) + regions_sent * REGION_BYTES / bytes_per_second
             in_flight.append((regions_sent, regions_in_flight, now, idle_from))
         if turn > 100:
-            largest, most = max(largest, window.chunk_regions), max(most, len(in_flight))
+            largest = max(largest, window.chunk_regions)
+            most = max(most, len(in_flight))
         arrived, regions_in_flight, began, now = in_flight.popleft()
         longest = max(longest, now - began)
         window.on_acked(arrived, regions_in_flight, now - began)

@@ -33,7 +33,8 @@ async def write_regions(site: Site, *regions: int) -> None:
 
 def stop_after(chunks: int, site: Site) -> asyncio.Event:
     """Stall the site's copy after ``chunks`` chunks, until the returned event is set."""
-    turns, resume = iter(range(chunks)), asyncio.Event()
+    turns = iter(range(chunks))
+    resume = asyncio.Event()
 
     async def wait_for_throttle(count: int) -> None:
         if next(turns, None) is None:
@@ -113,7 +114,8 @@ async def test_allocated_regions_of_zeros_are_copied_as_holes(pair: Pair, direct
 
 @pytest.mark.parametrize("direction", [PairVerb.RESYNC, PairVerb.SWAP_RESYNC])
 async def test_common_holes_of_a_10_tib_pair_take_a_few_frames(pair: Pair, direction: PairVerb) -> None:
-    size, lbas = 10 << 40, [3, (1 << 40) // BLOCK + 1, (10 << 40) // BLOCK - 1]
+    size = 10 << 40
+    lbas = [3, (1 << 40) // BLOCK + 1, (10 << 40) // BLOCK - 1]
     for site in (pair.a, pair.b):
         await site.grow(size)
     for lba in lbas:
@@ -247,7 +249,8 @@ async def test_final_flush_overtaken_by_state_change_does_not_suspend_pair(pair:
     await pair.arm()
     await write_regions(pair.a, 3)
     primary = pair.b.control.pair.p_vol
-    checkpoint, begun = primary.checkpoint, asyncio.Event()
+    checkpoint = primary.checkpoint
+    begun = asyncio.Event()
 
     async def checkpoint_late() -> bool:
         begun.set()

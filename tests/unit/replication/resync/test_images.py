@@ -123,7 +123,8 @@ async def test_target_that_grows_during_the_creation_of_its_image_keeps_the_imag
 ) -> None:
     """Found by the simulator: the resync ran without an image."""
     chain = sites.b.snapshots.get_snapshots("data")
-    volume, prepare = sites.b.members["data"].disk.volume, chain.prepare
+    volume = sites.b.members["data"].disk.volume
+    prepare = chain.prepare
 
     async def grow_and_prepare(record: SnapshotRecord) -> None:
         await volume.grow(volume.size_bytes + REGION_BYTES)
@@ -327,7 +328,8 @@ async def test_image_of_a_disk_that_has_lost_writes_is_dropped(interrupted: Site
 
 
 async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(interrupted: Sites) -> None:
-    b, data = interrupted.b, interrupted.b.members["data"]
+    b = interrupted.b
+    data = interrupted.b.members["data"]
     data.disk.volume.hold("write")
     await interrupted.take_over(b)
     assert data.disk.volume.held("write") and any(map(any, data.disk.pages.values()))
@@ -348,7 +350,8 @@ async def test_restore_keeps_hosts_and_resyncs_out_and_resumes_after_a_crash(int
 
 
 async def test_failed_restore_is_repeated_by_another_takeover(interrupted: Sites) -> None:
-    b, data = interrupted.b, interrupted.b.members["data"]
+    b = interrupted.b
+    data = interrupted.b.members["data"]
     data.disk.volume.fail("write")
     await interrupted.take_over(b)
     assert image_states(b) == both(ImageState.RESTORE_FAILED)
@@ -359,7 +362,8 @@ async def test_failed_restore_is_repeated_by_another_takeover(interrupted: Sites
 
 
 async def test_damaged_image_changes_no_volume_and_needs_incomplete(interrupted: Sites) -> None:
-    b, file = interrupted.b, interrupted.b.members["log"].disk.side_files.files[1]
+    b = interrupted.b
+    file = interrupted.b.members["log"].disk.side_files.files[1]
     await file.write(2 * REGION_BYTES, b"damage".ljust(BLOCK))
     await interrupted.take_over(b)
     assert (image_states(b), contents(b)) == (both(ImageState.LOST), {"old", "new"})
@@ -383,7 +387,9 @@ async def test_health_suggests_incomplete_only_without_an_image(interrupted: Sit
 async def test_cli_waits_for_the_restore_and_reports_its_result(
     interrupted: Sites, monkeypatch: pytest.MonkeyPatch, is_broken: bool
 ) -> None:
-    b, volume, lines = interrupted.b, interrupted.b.members["log"].disk.volume, list[str]()
+    b = interrupted.b
+    volume = interrupted.b.members["log"].disk.volume
+    lines: list[str] = []
 
     async def find_pairs(*_: object) -> list[PairUnit]:
         return [PairUnit(0, member.control.status()) for member in b.members.values()]
@@ -501,7 +507,8 @@ async def test_large_unmap_is_mirrored_in_pieces_while_either_replica_has_a_snap
 async def test_aborted_unmap_does_not_erase_a_later_write(short_unmaps: None, sites: Sites) -> None:
     await sites.a.do(PairVerb.RESYNC)
     await sites.until(PairState.PAIR)
-    data, task = sites.a.members["data"], make_unmap(sites)
+    data = sites.a.members["data"]
+    task = make_unmap(sites)
     with sites.wire.delay_frames_from(sites.b.name):
         unmapping = asyncio.create_task(data.server.execute(task))
         await sites.quiet()

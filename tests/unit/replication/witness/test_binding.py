@@ -23,7 +23,9 @@ class Site:
     """One array. Each poll increments its generation."""
 
     def __init__(self, world: "World", identities: tuple[str, str]) -> None:
-        self._world, self._identities, self._records = world, identities, GenerationStore()
+        self._world = world
+        self._identities = identities
+        self._records = GenerationStore()
         self.url = "old"
         self.restart()
 
@@ -54,7 +56,8 @@ class World:
     def __init__(self) -> None:
         self.witnesses = {"old": Store(), "new": Store()}
         self.is_mirroring = True
-        self.a, self.b = Site(self, ("a", "b")), Site(self, ("b", "a"))
+        self.a = Site(self, ("a", "b"))
+        self.b = Site(self, ("b", "a"))
 
     def exchange_heartbeats(self) -> None:
         for sender, receiver in ((self.a, self.b), (self.b, self.a)):
@@ -124,12 +127,14 @@ async def test_response_of_the_previous_witness_is_discarded() -> None:
 
 async def test_no_order_of_changes_restarts_and_polls_has_two_winners() -> None:
     for seed in range(100):
-        generator, world = random.Random(seed), World()
+        generator = random.Random(seed)
+        world = World()
         await world.settle()
         if seed % 2:
             world.witnesses["new"].data = dict(world.witnesses["old"].data)
         for step in range(60):
-            site, choice = generator.choice([world.a, world.b]), generator.random()
+            site = generator.choice([world.a, world.b])
+            choice = generator.random()
             if choice < 0.15:
                 site.use("new" if site.url == "old" else "old")
             elif choice < 0.3:

@@ -16,7 +16,10 @@ class Array:
     """One array's witness client. Time advances only in :meth:`poll`, and each poll increments the generation."""
 
     def __init__(self, store: Store, serial: str = ARRAYS[0], identities: tuple[str, str] = ARRAYS) -> None:
-        self.store, self.generations, self.serial, self.identities = store, GenerationStore(), serial, identities
+        self.store = store
+        self.generations = GenerationStore()
+        self.serial = serial
+        self.identities = identities
         self.connected = True
         self.start()
 
@@ -57,7 +60,8 @@ class Array:
 
 async def test_register_keeps_the_first_value() -> None:
     store = Store()
-    one, other = Array(store, ARRAYS[0]), Array(store, ARRAYS[1])
+    one = Array(store, ARRAYS[0])
+    other = Array(store, ARRAYS[1])
     await one.poll()
     assert await other.poll() and await one.poll()
     values = [await array.registers.set_if_absent("r", array.serial) for array in (one, other, one)]
@@ -144,9 +148,11 @@ async def test_full_witness_is_unusable_even_though_it_can_be_read(enrolled: boo
 async def test_witness_that_returns_empty_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     array = Array(Store(PEER))
     assert await array.poll() and await array.poll()
-    array.store.drops_requests, array.connected = True, False
+    array.store.drops_requests = True
+    array.connected = False
     await array.poll(3)
-    array.store.drops_requests, array.store.data = False, {}
+    array.store.drops_requests = False
+    array.store.data = {}
     await array.poll(3)
     assert [text[:25] for text in caplog.messages] == ["the witness cannot be use", "witness: data lost: it wa"]
 
@@ -163,7 +169,8 @@ async def test_one_failed_poll_does_not_make_the_witness_unusable() -> None:
 async def test_arrays_verify_that_they_use_the_same_witness(same: bool) -> None:
     """Until then, no register is set. The witness still counts as usable, or the arrays would stop using it."""
     store = Store()
-    one, other = Array(store, ARRAYS[0]), Array(store if same else Store(), ARRAYS[1])
+    one = Array(store, ARRAYS[0])
+    other = Array(store if same else Store(), ARRAYS[1])
     await one.poll()
     await other.poll()
     one.registers.on_peer_heartbeat(other.registers.generation, there=True)
@@ -190,7 +197,8 @@ async def test_witness_without_the_peers_generation_decides_nothing(has_restarte
 
 async def test_installations_that_share_a_witness_share_no_key() -> None:
     store = Store("b", "d")
-    one, other = Array(store, "a", ("a", "b")), Array(store, "c", ("c", "d"))
+    one = Array(store, "a", ("a", "b"))
+    other = Array(store, "c", ("c", "d"))
     assert await one.poll() and await other.poll() and await other.poll()
     one.connected = False
     assert await one.poll()

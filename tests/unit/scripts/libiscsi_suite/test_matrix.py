@@ -4,7 +4,8 @@ from scripts.libiscsi_suite.matrix import failures, never_run, table
 from scripts.libiscsi_suite.suite_output import Outcome, Result
 
 TESTS = ["A.One", "A.Two", "B.Three", "B.Four"]
-PASSED, SKIPPED = Result(Outcome.PASSED), Result(Outcome.SKIPPED, "why not")
+PASSED = Result(Outcome.PASSED)
+SKIPPED = Result(Outcome.SKIPPED, "why not")
 RESULTS = {
     "thin": {"A.One": PASSED, "A.Two": Result(Outcome.FAILED, "x.c:1"), "B.Three": SKIPPED},
     "full": {"A.One": SKIPPED, "A.Two": PASSED, "B.Three": SKIPPED},

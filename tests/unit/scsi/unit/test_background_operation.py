@@ -17,7 +17,8 @@ from tests.conformance.scsi.sanitize_bench import READ_ONE, SIZE, STEPS, Sanitiz
 from tests.support.fake_pair import FakePair
 
 STEP = 1 << 20
-VOLUME_ID, OTHER_VOLUME_ID = "0123456789abcdef" * 2, "fedcba9876543210" * 2
+VOLUME_ID = "0123456789abcdef" * 2
+OTHER_VOLUME_ID = "fedcba9876543210" * 2
 """The volume IDs of two backing stores."""
 
 
@@ -47,7 +48,8 @@ async def test_volume_is_flushed_before_each_checkpoint(unit: SanitizeBench) -> 
         order.append("end" if operation is None else str(operation.done_bytes // STEP))
         await save(operation)
 
-    unit.bench.volume.flush, unit.store.save = flush, recording_save  # type: ignore[method-assign]
+    unit.bench.volume.flush = flush  # type: ignore[method-assign]
+    unit.store.save = recording_save  # type: ignore[method-assign]
     unit.steps.allow(STEPS)
     await unit.overwrite(immed=False)
     assert order == ["0", "flush", "2", "flush", "4", "end"]

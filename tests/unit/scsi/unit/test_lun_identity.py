@@ -14,7 +14,8 @@ def nexus(number: int) -> ITNexus:
 
 
 def test_each_change_is_reported_once() -> None:
-    identities, changes = LunIdentities(), list[ITNexus]()
+    identities = LunIdentities()
+    changes: list[ITNexus] = []
     identities.on_change = changes.append
     identities.on_nexus_established(nexus(1))
     for _ in range(3):

@@ -21,7 +21,8 @@ from storage_model.pair.agreement import (
 from storage_model.pair.record import PairEpoch, PairRecord, commit_epoch
 from storage_model.pair.states import PairState
 
-A, B = "30095", "30096"
+A = "30095"
+B = "30096"
 SERIALS = (A, B)
 NAMES = ("data", "log", "quorum")
 
@@ -77,7 +78,8 @@ def test_volumes_without_a_pair_are_led_by_the_lower_serial_number() -> None:
 
 
 def test_in_doubt_epochs_are_grouped_by_proposal() -> None:
-    group, alone = epochs(8, names=("data", "log")), epochs(8, names=("quorum",))
+    group = epochs(8, names=("data", "log"))
+    alone = epochs(8, names=("quorum",))
     assert in_doubt_proposals(records(BEFORE, group | alone)) == [group, alone]
     assert in_doubt_proposals(records(BEFORE)) == []
 
@@ -167,7 +169,8 @@ class _World:
         local = array.some(names)
         if any(leader_serial(record.committed, SERIALS) != array.serial for record in local.values()):
             return
-        p_serial, group = self.random.choice(SERIALS), "db" if len(names) > 1 else ""
+        p_serial = self.random.choice(SERIALS)
+        group = "db" if len(names) > 1 else ""
         new = {
             name: PairEpoch(record.committed.epoch + 1, p_serial, PairState.PSUS, group=group)
             for name, record in local.items()
@@ -178,7 +181,8 @@ class _World:
         self.wire.append(_Proposal(array.serial, new, array.committed(names)))
 
     def deliver(self, message: _Proposal) -> None:
-        leader, follower = self.arrays[message.sender], self.arrays[B if message.sender == A else A]
+        leader = self.arrays[message.sender]
+        follower = self.arrays[B if message.sender == A else A]
         names = message.values.keys()
         reply = evaluate_proposal(follower.some(names), message.values, message.follows, message.sender, SERIALS)
         if reply is ProposalVerdict.COMMIT:

@@ -28,7 +28,8 @@ class BitmapAgainstSet(RuleBasedStateMachine):
 
     @rule(start=regions, last=regions)
     def move_range(self, start: int, last: int) -> None:
-        other, before = DirtyBitmap(REGIONS * REGION_BYTES), self.bitmap.to_bytes()
+        other = DirtyBitmap(REGIONS * REGION_BYTES)
+        before = self.bitmap.to_bytes()
         self.bitmap.move_range(range(start, last + 1), other)
         moved = self.model.intersection(range(start, last + 1))
         self.model -= moved

@@ -10,7 +10,8 @@ from storage_model.pair.record import PairEpoch, PairRecord, PairRefused
 from storage_model.pair.request import PairRequest, common_leader, next_epoch, proposed_epochs
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, Side
 
-A, B = "30095", "30096"
+A = "30095"
+B = "30096"
 HOST = ITNexus("iqn.2026-11.org.pairvol:host", bytes.fromhex("00023d000001"))
 
 

@@ -10,7 +10,8 @@ from storage_model.pair.replacement import can_rebuild_peer, with_empty_peer
 from storage_model.pair.request import PairRequest, next_epoch
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Refusal, Side
 
-A, B = "1", "2"
+A = "1"
+B = "2"
 OWNER = Owner(A, ITNexus("iqn.2026-11.org.example:node", bytes(6)))
 EPOCH = PairEpoch(5, A, PairState.COPY, fence=FenceLevel.DATA, owner=OWNER, wwid="wwid")
 P_VOL = PairRecord(EPOCH, PairState.PSUE, was_in_sync=True)

@@ -20,7 +20,8 @@ def record(state: PairState, *, in_sync: bool = True, **epoch: Any) -> PairRecor
     return PairRecord(PairEpoch(1, "a", state, **epoch), state, was_in_sync=in_sync)
 
 
-PAIR, PSUE = record(PairState.PAIR), record(PairState.PSUE)
+PAIR = record(PairState.PAIR)
+PSUE = record(PairState.PSUE)
 OPENED = record(PairState.PSUS, s_vol_writable=True)
 WITH_WITNESS = record(PairState.PAIR, arbiter="register")
 WITHOUT_WITNESS = record(PairState.PAIR, arbiter=p_vol_arbiter("register"))

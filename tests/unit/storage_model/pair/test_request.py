@@ -13,11 +13,15 @@ from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused,
 from storage_model.pair.request import PairRequest, keeps_ownership, next_epoch
 from storage_model.pair.states import ROLE_STATES, TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
-A, B = "30095", "30096"
+A = "30095"
+B = "30096"
 HOST_A = ITNexus("iqn.2026-11.org.pairvol:host-a", bytes.fromhex("00023d000001"))
 HOST_B = ITNexus("iqn.2026-11.org.pairvol:host-b", bytes.fromhex("00023d000002"))
 OWNER_A = Owner(A, HOST_A)
-COPY, PAIR, PSUS, PSUE = PairState.COPY, PairState.PAIR, PairState.PSUS, PairState.PSUE
+COPY = PairState.COPY
+PAIR = PairState.PAIR
+PSUS = PairState.PSUS
+PSUE = PairState.PSUE
 
 
 def record(state: PairState = PSUS, *, in_sync: bool = False, **fields: object) -> PairRecord:

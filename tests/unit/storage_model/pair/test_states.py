@@ -6,8 +6,12 @@ from storage_model.pair.states import ROLE_STATES, TRANSITIONS, PairRole, PairSt
 from storage_model.protocol.pair_cdb import PairOut
 
 SMPL = (PairRole.SMPL, PairState.SMPL)
-P, S = PairRole.P_VOL, PairRole.S_VOL
-COPY, PAIR, PSUS, PSUE = PairState.COPY, PairState.PAIR, PairState.PSUS, PairState.PSUE
+P = PairRole.P_VOL
+S = PairRole.S_VOL
+COPY = PairState.COPY
+PAIR = PairState.PAIR
+PSUS = PairState.PSUS
+PSUE = PairState.PSUE
 
 NORMAL = {
     PairVerb.CREATE: {SMPL: (P, COPY)},

@@ -7,7 +7,9 @@ import pytest
 from storage_model.options.address import address_group
 from storage_model.process.connection_limits import EvictingPool, SessionLimits
 
-A, B, C = "192.0.2.1", "192.0.2.2", "192.0.2.3"
+A = "192.0.2.1"
+B = "192.0.2.2"
+C = "192.0.2.3"
 LIMIT = 1024
 LIMIT_PER_NAME = LIMIT // 4
 

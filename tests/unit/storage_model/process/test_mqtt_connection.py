@@ -59,7 +59,8 @@ def test_bad_certificate_or_key_file_is_rejected(tmp_path: Path) -> None:
     )
     assert refusal("mqtts://h", ca_file=no_pem).startswith(f"--broker-ca-file: {no_pem}: NO_CERT")
     files = Authority(tmp_path).issue("own", None)
-    own, locked = str(files.certificate), files.private_key
+    own = str(files.certificate)
+    locked = files.private_key
     key = load_pem_private_key(locked.read_bytes(), None)
     locked.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"abcd")))
     message = refusal("mqtts://h", certificate_file=own, private_key_file=str(locked))

@@ -18,10 +18,17 @@ from target.configuration.witness import parse_witness
 from target.volumes.encrypted_volume import KeyFile
 from tests.support.link_certificates import Authority
 
-OWNER, USER, OWNING_GROUP, GROUP, MASK, OTHERS = 0x01, 0x02, 0x04, 0x08, 0x10, 0x20
-READ, WRITE = 4, 2
+OWNER = 0x01
+USER = 0x02
+OWNING_GROUP = 0x04
+GROUP = 0x08
+MASK = 0x10
+OTHERS = 0x20
+READ = 4
+WRITE = 2
 NO_ID = 0xFFFFFFFF
-SERVICE_UID, STRANGER_UID = 61184, 61185
+SERVICE_UID = 61184
+STRANGER_UID = 61185
 
 
 def acl(*extra: tuple[int, int, int], uid: int = SERVICE_UID) -> bytes:

@@ -57,7 +57,8 @@ async def logged_in(portal: ShimPortal, address: Address) -> tuple[asyncio.Strea
     await wait_until(lambda: portal._connections, what="the host")
     (connection,) = portal._connections
     await wait_until(lambda: connection._array_side.transport, what="the array")
-    host_side, array_side = connection.host_side.transport, connection._array_side.transport
+    host_side = connection.host_side.transport
+    array_side = connection._array_side.transport
     return writer, congestion_control(host_side), congestion_control(array_side)
 
 
@@ -79,7 +80,8 @@ async def test_only_loopback_sockets_override_the_default_congestion_control(nam
 
 async def test_congestion_control_is_set_before_connecting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Afterwards would be too late, because BBR would already have enabled pacing."""
-    loop, chosen = asyncio.get_running_loop(), list[bytes]()
+    loop = asyncio.get_running_loop()
+    chosen: list[bytes] = []
     connect = loop.sock_connect
 
     async def watched(sock: socket.socket, address: tuple[str, int]) -> None:

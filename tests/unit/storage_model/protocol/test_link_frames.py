@@ -46,7 +46,9 @@ def wire(*frames: Frame) -> bytes:
 
 @given(st.lists(_frames, max_size=5), st.lists(st.integers(1, 200), max_size=20))
 def test_any_split_gives_the_same_frames(frames: list[Frame], cuts: list[int]) -> None:
-    stream, rest, received = FrameStream(), wire(*frames), []
+    stream = FrameStream()
+    rest = wire(*frames)
+    received = []
     for cut in [*cuts, len(rest)]:
         received += stream.receive_data(rest[:cut])
         rest = rest[cut:]
@@ -55,7 +57,8 @@ def test_any_split_gives_the_same_frames(frames: list[Frame], cuts: list[int]) -
 
 def test_frame_is_returned_only_with_its_last_byte() -> None:
     frame = Frame(FrameType.WRITE, 1, 2, 3, 4, 5, WriteFlag.FUA, b"data")
-    stream, data = FrameStream(), wire(frame)
+    stream = FrameStream()
+    data = wire(frame)
     for index in range(len(data) - 1):
         assert stream.receive_data(data[index : index + 1]) == []
     assert stream.receive_data(data[-1:]) == [frame]
@@ -248,7 +251,8 @@ def test_hello_round_trips(pairs: list[AdvertisedPair], versions: list[int]) -> 
 
 
 def test_hello_with_the_maximum_number_of_pairs_fits_the_limit() -> None:
-    name, options = "n" * MAX_NAME_LENGTH, (FenceLevel.STATUS, "m" * 32, True, True, False, 1 << 20)
+    name = "n" * MAX_NAME_LENGTH
+    options = (FenceLevel.STATUS, "m" * 32, True, True, False, 1 << 20)
     one = AdvertisedPair(name, 65535, MAX_PAIRED_BYTES, 4096, False, name, *options)
     hello = Hello("30095", "30096", (one,) * MAX_VOLUMES, created_pairs=(name,) * MAX_VOLUMES)
     assert len(hello.to_frame().payload) < MAX_HELLO_LENGTH

@@ -26,7 +26,8 @@ A_OTHER_ISID = replace(A, isid=b"\x80\0\0\0\0\x02")
 B = ITNexus("iqn.2026-11.org.example:b", b"\x80\0\0\0\0\x01")
 NEXUSES = [A, A_OTHER_PORT, A_OTHER_ISID, B]
 KEYS = (1, 2, (1 << 64) - 1)
-RO, AR = (5, 6), (7, 8)
+RO = (5, 6)
+AR = (7, 8)
 
 nexuses = st.sampled_from(NEXUSES)
 keys = st.sampled_from((0, *KEYS))

@@ -78,7 +78,8 @@ def test_unit_attentions_are_inferred_from_a_state_change() -> None:
     released = replace(STATE, reservation_type=None, holder=None)
     attentions, lost = infer_unit_attentions(STATE, released)
     assert set(attentions) == {(A, AscAscq.RESERVATIONS_RELEASED), (B, AscAscq.RESERVATIONS_RELEASED)} and not lost
-    reserved, gone = PersistentReservation(holder=A), ((A, AscAscq.RESERVATIONS_PREEMPTED),)
+    reserved = PersistentReservation(holder=A)
+    gone = ((A, AscAscq.RESERVATIONS_PREEMPTED),)
     assert infer_unit_attentions(reserved, reserved) == ((), frozenset())
     for after in (PersistentReservation(), PersistentReservation(holder=B)):
         assert infer_unit_attentions(reserved, after) == (gone, frozenset({A}))

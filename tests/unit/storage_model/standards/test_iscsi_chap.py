@@ -17,7 +17,9 @@ from storage_model.standards.iscsi_chap import (
 )
 
 # printf '\x9acorrect horse battery\x00\x01…\x0f' | openssl dgst -md5 (-sha1, -sha256, -sha3-256)
-SECRET, IDENTIFIER, CHALLENGE = Secret(b"correct horse battery"), 0x9A, bytes(range(16))
+SECRET = Secret(b"correct horse battery")
+IDENTIFIER = 0x9A
+CHALLENGE = bytes(range(16))
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,8 @@ def wire(header_digest: bool, data_digest: bool) -> bytes:
 
 def stream(header_digest: bool = False, data_digest: bool = False, limit: int = 8192) -> PduStream:
     reader = PduStream(limit)
-    reader.header_digest, reader.data_digest = header_digest, data_digest
+    reader.header_digest = header_digest
+    reader.data_digest = data_digest
     return reader
 
 
@@ -35,7 +36,9 @@ def test_crc32c_matches_the_rfc_3720_examples() -> None:
 
 @given(st.booleans(), st.booleans(), st.lists(st.integers(1, 400), max_size=12), st.booleans())
 def test_any_split_gives_the_same_pdus(header_digest: bool, data_digest: bool, cuts: list[int], mutable: bool) -> None:
-    reader, remaining, pdus = stream(header_digest, data_digest), wire(header_digest, data_digest), []
+    reader = stream(header_digest, data_digest)
+    remaining = wire(header_digest, data_digest)
+    pdus = []
     for cut in [*cuts, len(remaining)]:
         piece = bytearray(remaining[:cut]) if mutable else remaining[:cut]
         pdus += reader.receive_data(piece)
@@ -106,13 +109,16 @@ def test_long_segment_is_received_directly_into_its_buffer(
         for part in encode_pdu(pdu, False, data_digest)
     )
     command = bytearray(30000)
-    reader, pdus, direct = stream(False, data_digest, 1 << 20), [], 0
+    reader = stream(False, data_digest, 1 << 20)
+    pdus = []
+    direct = 0
     if placed:
         reader.find_buffer = lambda bhs, length: (
             memoryview(command)[100 : 100 + length] if bhs[0] == Opcode.DATA_OUT else None
         )
     for cut in [*cuts, len(remaining)]:
-        piece, remaining = remaining[:cut], remaining[cut:]
+        piece = remaining[:cut]
+        remaining = remaining[cut:]
         while piece:  # like a transport: receive into the segment buffer if there is one
             space = reader.segment_buffer()
             if space is None:
@@ -121,7 +127,8 @@ def test_long_segment_is_received_directly_into_its_buffer(
             take = min(len(space), len(piece))
             space[:take] = piece[:take]
             pdus += reader.receive_in_place(take)
-            piece, direct = piece[take:], direct + take
+            piece = piece[take:]
+            direct = direct + take
     assert [(pdu.opcode, bytes(pdu.data), pdu.data_digest_failed) for pdu in pdus] == [
         (Opcode.DATA_OUT, segment, False),
         (Opcode.NOP_OUT, b"ping", False),

@@ -6,7 +6,9 @@ from hypothesis import strategies as st
 from storage_model.standards import scsi_cdb as cdb
 from storage_model.standards.scsi_cdb import OperationCode
 
-FLAGS, LBA_32, LBA_64 = st.integers(0, 0xFF), st.integers(0, (1 << 32) - 1), st.integers(0, (1 << 64) - 1)
+FLAGS = st.integers(0, 0xFF)
+LBA_32 = st.integers(0, (1 << 32) - 1)
+LBA_64 = st.integers(0, (1 << 64) - 1)
 
 
 @given(st.binary(min_size=16, max_size=16))
