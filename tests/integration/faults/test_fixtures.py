@@ -95,8 +95,8 @@ async def test_array_is_usable_from_an_async_test(array: IscsiArray) -> None:
     session.close()
 
 
-def test_scratch_array_answers_commands_that_change_nothing(array: IscsiArray) -> None:
-    assert "volume1" in array.pairvol("volume", "list").stdout
+def test_scratch_array_answers_only_the_commands_of_a_portal(array: IscsiArray) -> None:
+    assert "volume1" in array.pairvol("status").stdout
     with pytest.raises(UserError, match="exit status 2: pairvol: "):
         array.pairvol("volume", "add", "logs", "1M")
 

@@ -25,7 +25,9 @@ def make_array(source: Bench) -> MagicMock:
     volume.name = "v"
     volume.unit = MagicMock(volume=source.volume, is_restoring=False, offline=None)
     volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamp=AsyncMock())
-    volumes.__getitem__.return_value = volume
+    volumes.__getitem__.return_value = volumes.get.return_value = volume
+    volumes.__contains__.return_value = True
+    volumes.groups.select.return_value = [MagicMock(volume="v")]
     return MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None, config=MagicMock(peer_site_name="berlin"))
 
 
@@ -50,7 +52,9 @@ class Site:
 
     async def start(self) -> None:
         await self.bench.source.start(self.time)
-        self.scheduler = Scheduler(make_array(self.bench.source), MagicMock(), self._catalog, AsyncMock())
+        array = make_array(self.bench.source)
+        array.remote = MagicMock(catalog=self._catalog.version.catalog, conflicts=())
+        self.scheduler = Scheduler(array, MagicMock(), self._catalog, AsyncMock())
         await self.scheduler.start()
 
     async def count_runs(self, seconds: float) -> int:

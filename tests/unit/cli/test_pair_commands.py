@@ -136,7 +136,11 @@ def test_hint_names_the_from_option_if_a_resync_source_is_required() -> None:
     assert "pairvol pair swap quorum0 --to SITE" in refusal_hint("resync", Refusal.MIRRORING, P_VOL)
 
 
-@pytest.mark.parametrize("verb", ["resync", "split", "verify"])
+def test_verify_of_a_suspended_pair_advises_no_forced_resync() -> None:
+    assert "--force" not in refusal_hint("verify", Refusal.SUSPENDED_BY_ERROR, DISCONNECTED)
+
+
+@pytest.mark.parametrize("verb", ["resync", "split"])
 def test_resync_hint_mentions_that_the_link_is_down(verb: str) -> None:
     """While the link is down, a resync with --from would also be rejected."""
     advice = ", once array 30096 is reachable: the link to it is down"

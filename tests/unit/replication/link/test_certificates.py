@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from target.network import certificates
 from target.network.key_pair import KeyPair
-from target.replication.link import tls
 from target.replication.link.tls import LinkTls, TlsStream, generate_certificate
 
 
@@ -48,7 +48,7 @@ def test_certificate_that_is_not_pinned_is_rejected(tmp_path: Path) -> None:
 def test_certificate_from_a_clock_in_2012_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     listener = generate_certificate("b")
     clock = SimpleNamespace(now=lambda zone: datetime.datetime(2012, 1, 1, tzinfo=zone))
-    monkeypatch.setattr(tls, "datetime", SimpleNamespace(datetime=clock, UTC=datetime.UTC))
+    monkeypatch.setattr(certificates, "datetime", SimpleNamespace(datetime=clock, UTC=datetime.UTC))
     dialer = generate_certificate("a")
     _, server = shake_hands(load(tmp_path, dialer, listener), load(tmp_path, listener, dialer))
     assert server.find_mismatch("a") is None
