@@ -307,7 +307,7 @@ INVOCATIONS = [
     ),
     Invocation("volume-unpair", "volume set db --local", _has_setting("mode", "local"), kinds=PAIRED),
     Invocation(
-        "volume-stretch",
+        "volume-to-active-active",
         "volume set db --active-active",
         _has_setting("mode", "active/active"),
         kinds=frozenset({Kind.REPLICATED, Kind.LOCAL}),
@@ -338,7 +338,7 @@ INVOCATIONS = [
         takes_disk=True,
         needed_in=("healthy", "store-full", "state-directory-full", "host-dead"),
     ),
-    Invocation("volume-replace", "volume move db --site berlin", kinds=PAIRED),
+    Invocation("volume-move", "volume move db --site berlin", kinds=PAIRED),
     Invocation(
         "snapshot-create",
         "snapshot create db fresh",

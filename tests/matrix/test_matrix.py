@@ -20,7 +20,7 @@ SAMPLE = (
     "volume-erase/host-dead/active_active/berlin",
     "volume-regroup/peer-restored/active_active/berlin",
     "volume-regroup/peer-stopped-1/active_active/berlin",
-    "volume-replace/store-missing/active_active/paris",
+    "volume-move/store-missing/active_active/paris",
     "snapshot-delete-oldest/store-full/encrypted/berlin",
     "snapshot-restore-oldest/store-nearly-full/active_active/berlin",
     "snapshot-restore-newest/store-hung/replicated/paris",

@@ -12,7 +12,7 @@ from target.cli.command import LocalCommand
 from target.cli.paths.commands import print_problem
 from target.cli.paths.grants import Grants, Holder, Installation, open_grants
 from target.cli.paths.needs import Need
-from target.cli.paths.permissions import Account, Use
+from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
 from target.model.management.command import IS_CHANGED
 from target.volumes.block_device import find_stable_path
@@ -30,7 +30,7 @@ _Work = Callable[[Grants, argparse.Namespace], Awaitable[None]]
 def _as_root(work: _Work) -> Callable[[argparse.Namespace], int]:
     """Return the ``run`` function of a command that works on the locked list of grants."""
 
-    async def run_locked(account: Account, args: argparse.Namespace) -> None:
+    async def run_locked(account: ServiceAccount, args: argparse.Namespace) -> None:
         async with open_grants(Installation(account)) as grants:
             await work(grants, args)
         for problem in grants.problems:
@@ -39,7 +39,7 @@ def _as_root(work: _Work) -> Callable[[argparse.Namespace], int]:
     def run(args: argparse.Namespace) -> int:
         if os.geteuid() != 0:
             raise UserError(f"{args.verb} needs root", fix="repeat it with sudo", code=ErrorCode.UNAUTHORIZED)
-        if (account := Account.find(ARRAY_SERVICE.name)) is None:
+        if (account := ServiceAccount.find(ARRAY_SERVICE.name)) is None:
             fix = "an array that does not run as that service has the rights of its user, and needs no grants"
             raise UserError(f"the service {ARRAY_SERVICE.name} has not been set up", fix=fix)
         asyncio.run(run_locked(account, args))
@@ -74,9 +74,9 @@ def _print_change(args: argparse.Namespace, path: str, outcome: str, *, is_chang
 async def _grant(grants: Grants, args: argparse.Namespace) -> None:
     path = find_stable_path(args.path)
     if args.read_only:
-        use = Use.PROTECTED_VOLUME if path.startswith("/dev/") else Use.INPUT
+        use = PathUse.PROTECTED_VOLUME if path.startswith("/dev/") else PathUse.INPUT
     else:
-        use = Use.DIRECTORY if os.path.isdir(path) else Use.VOLUME  # noqa: ASYNC240 - nothing else runs in this loop
+        use = PathUse.DIRECTORY if os.path.isdir(path) else PathUse.VOLUME  # noqa: ASYNC240 - nothing else runs in this loop
     is_new = all((each.path, each.use) != (path, use) for each in grants.grants)
     await grants.add(Need(path, use, may_create=True), Holder.SITE)
     await grants.follow_record()

@@ -12,7 +12,7 @@ from storage_model.errors import UserError
 from target.cli.command import print_error
 from target.cli.paths.grants import Installation, granted_for_command, granted_for_reload
 from target.cli.paths.needs import Need, list_ceph_needs
-from target.cli.paths.permissions import Account, Use
+from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
 from target.model.api import JsonObject
 from target.model.management.backup import BACKUP_PROMOTE, BACKUP_RESTORE
@@ -25,39 +25,39 @@ from target.volumes.block_device import find_stable_path
 
 def find_installation(state_dir: Path, *, is_new: bool = False) -> Installation | None:
     """Return the installation if this is root, and the array on ``state_dir`` runs as the service or ``is_new``."""
-    account = Account.find(ARRAY_SERVICE.name)
+    account = ServiceAccount.find(ARRAY_SERVICE.name)
     if account is None or os.geteuid() != 0 or os.path.realpath(state_dir) != os.path.realpath(ARRAY_SERVICE.state_dir):
         return None
     is_service = is_new or (state_dir.exists() and state_dir.stat().st_uid == account.uid)
     return Installation(account) if is_service else None
 
 
-def _list_store_needs(account: Account, request: JsonObject) -> list[Need]:
+def _list_store_needs(account: ServiceAccount, request: JsonObject) -> list[Need]:
     """Return the needs of the option ``--store``."""
     if not (store := request.get("store")):
         return []
     if store.startswith(POOL_PREFIX):
         return list_ceph_needs(account, request.get("ceph_conf"), request.get("ceph_user"))
-    return [Need(store, Use.DIRECTORY)]
+    return [Need(store, PathUse.DIRECTORY)]
 
 
-def _list_volume_needs(account: Account, request: JsonObject, *, has_size: bool = False) -> list[Need]:
+def _list_volume_needs(account: ServiceAccount, request: JsonObject, *, has_size: bool = False) -> list[Need]:
     needs = []
     if image := request.get("image"):
-        needs.append(Need(image, Use.INPUT, is_temporary=True))
+        needs.append(Need(image, PathUse.INPUT, is_temporary=True))
     if file := request.get("file"):
-        use = Use.PROTECTED_VOLUME if request.get("write_protected") else Use.VOLUME
+        use = PathUse.PROTECTED_VOLUME if request.get("write_protected") else PathUse.VOLUME
         needs.append(Need(file, use, may_create=has_size or bool(image or request.get("size"))))
     if request.get("rbd"):
         needs += list_ceph_needs(account, request.get("ceph_conf"), request.get("ceph_user"))
     return needs
 
 
-def _list_restore_needs(account: Account, request: JsonObject) -> list[Need]:
-    return [Need(directory, Use.DIRECTORY)] if (directory := request.get("directory")) else []
+def _list_restore_needs(account: ServiceAccount, request: JsonObject) -> list[Need]:
+    return [Need(directory, PathUse.DIRECTORY)] if (directory := request.get("directory")) else []
 
 
-_NEEDS: dict[str, Callable[[Account, JsonObject], list[Need]]] = {
+_NEEDS: dict[str, Callable[[ServiceAccount, JsonObject], list[Need]]] = {
     VOLUME_ADD.name: _list_volume_needs,
     VOLUME_MOVE.name: partial(_list_volume_needs, has_size=True),
     VOLUME_REMOVE.name: lambda account, request: [],  # so that its grant has ended when it returns
@@ -91,7 +91,7 @@ def granted_for_setup(state_dir: Path, options: JsonObject, *, is_new: bool) -> 
         return
     needs = _list_store_needs(installation.account, options)
     files = (text.partition("=")[2] for text in options.get("file", ()))
-    needs += [Need(find_stable_path(file), Use.VOLUME, may_create=True) for file in files if file]
+    needs += [Need(find_stable_path(file), PathUse.VOLUME, may_create=True) for file in files if file]
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         granted = granted_for_command(installation, needs, print_problem, is_dry_run=False)
         runner.run(granted.__aenter__())

@@ -28,7 +28,15 @@ from storage_model.formats import Stored
 from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.client import CannotConnect
 from target.cli.paths.needs import Need, RecordedStores, list_config_needs
-from target.cli.paths.permissions import VOLUME_USES, Account, Change, ChangePlanner, Use, make_change, undo_change
+from target.cli.paths.permissions import (
+    VOLUME_USES,
+    AccessChange,
+    ChangePlanner,
+    PathUse,
+    ServiceAccount,
+    make_change,
+    undo_change,
+)
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.path_errors import explain_open_error
 from target.volumes.store_access import StoreUnresponsive, access_store
@@ -50,13 +58,13 @@ class Holder(StrEnum):
     NOBODY = "nobody (to be revoked)"
 
 
-class Grant(Stored, frozen=True):
+class PathGrant(Stored, frozen=True):
     """A path, with the ``changes`` that it needs by real path. ``process`` is the ID of a holding command."""
 
     path: str
-    use: Use
+    use: PathUse
     holder: Holder
-    changes: dict[str, Change]
+    changes: dict[str, AccessChange]
     process: int = 0
     was_used: bool = False
     """True once the site record has named the path. Until then, a pending join or move may need it."""
@@ -69,7 +77,7 @@ class Grant(Stored, frozen=True):
         return Need(self.path, self.use, ceph_client=self.ceph_client)
 
     @property
-    def key(self) -> tuple[str, Use, str, Holder, int]:
+    def key(self) -> tuple[str, PathUse, str, Holder, int]:
         return self.path, self.use, self.ceph_client, self.holder, self.process
 
     @property
@@ -78,14 +86,14 @@ class Grant(Stored, frozen=True):
 
 
 class _GrantFile(Stored, frozen=True):
-    grants: tuple[Grant, ...] = ()
+    grants: tuple[PathGrant, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Installation:
     """The user of the array's service, and the files that define its grants."""
 
-    account: Account
+    account: ServiceAccount
     state_dir: Path = SYSTEM_STATE_DIR
     config_file: Path = Path("/etc/pairvol/array.toml")
     grant_file: Path = Path("/etc/pairvol/paths.json")
@@ -116,7 +124,7 @@ class Grants:
 
         ``is_renewal`` is True unless the operator has just named the path.
         """
-        new = Grant(
+        new = PathGrant(
             need.path, need.use, holder, {}, process, is_temporary=need.is_temporary, ceph_client=need.ceph_client
         )
         old = next((each for each in self.grants if each.key == new.key), None)
@@ -144,7 +152,7 @@ class Grants:
                 await self._reduce(before)
             raise (error if isinstance(error, UserError) else _explain(need, error)) from None
 
-    async def revoke(self, grants: Collection[Grant], *, should_force: bool = False) -> None:
+    async def revoke(self, grants: Collection[PathGrant], *, should_force: bool = False) -> None:
         """End grants. One whose disk is absent stays in the list to be revoked later, unless ``should_force``."""
         unfinished = []
         for grant in grants:
@@ -155,7 +163,7 @@ class Grants:
                 unfinished.append(grant)
         self._pass_to(Holder.NOBODY, unfinished)
 
-    async def _reduce(self, before: dict[str, Change], after: dict[str, Change] | None = None) -> bool:
+    async def _reduce(self, before: dict[str, AccessChange], after: dict[str, AccessChange] | None = None) -> bool:
         """Undo the changes that are no longer needed. Return False if a disk is absent or has not responded."""
         after = _combine(self.grants) if after is None else after
         is_complete = True
@@ -177,7 +185,7 @@ class Grants:
                 self.problems.append(UserError(f"cannot revoke {path}: {error}", fix=fix))
         return is_complete
 
-    def _pass_to(self, holder: Holder, grants: Collection[Grant]) -> None:
+    def _pass_to(self, holder: Holder, grants: Collection[PathGrant]) -> None:
         """Give ``grants`` to ``holder``, and merge each with the one that it has for the same need."""
         old_keys = {each.key for each in grants}
         result = {each.key: each for each in self.grants if each.key not in old_keys}
@@ -205,7 +213,7 @@ class Grants:
         lasting = [each for each in own if not each.is_temporary]
         if is_refused and lasting:
             stores = RecordedStores.read(self._installation.state_dir)
-            files = [each for each in lasting if each.use is not Use.DIRECTORY]
+            files = [each for each in lasting if each.use is not PathUse.DIRECTORY]
             lasting = [each for each in files if stores is not None and stores.includes(each.need)]
         self._pass_to(Holder.SITE, lasting)
         await self.revoke([each for each in own if each not in lasting])
@@ -230,7 +238,7 @@ class Grants:
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
         if needs is None:  # the array must read the file to report the syntax error
-            await self._try_to_add(Need(path, Use.INPUT), Holder.CONFIG)
+            await self._try_to_add(Need(path, PathUse.INPUT), Holder.CONFIG)
             return
         for need in needs:
             await self._try_to_add(need, Holder.CONFIG)
@@ -247,7 +255,7 @@ class Grants:
         except UserError as error:
             self.problems.append(error)
 
-    def _save(self, grants: Iterable[Grant]) -> None:
+    def _save(self, grants: Iterable[PathGrant]) -> None:
         ordered = tuple(sorted(grants, key=lambda each: each.key))
         if ordered == self.grants:
             return
@@ -334,7 +342,7 @@ async def _revoke_by_key(installation: Installation, keys: Collection[object]) -
         await grants.revoke([each for each in grants.grants if each.key in keys])
 
 
-def format_udev_rules(grants: Iterable[Grant]) -> str:
+def format_udev_rules(grants: Iterable[PathGrant]) -> str:
     """Return the rules for the devices of ``grants``, or "". A rule that matches too many devices grants nothing."""
     names = {re.sub(r"[^A-Za-z0-9/:.+_-]", "*", each.path.removeprefix("/dev/")) for each in grants if each.is_device}
     rules = [
@@ -346,11 +354,11 @@ def format_udev_rules(grants: Iterable[Grant]) -> str:
     return "".join([_UDEV_HEADER, *rules]) if rules else ""
 
 
-def _combine(grants: Iterable[Grant]) -> dict[str, Change]:
-    combined: dict[str, Change] = {}
+def _combine(grants: Iterable[PathGrant]) -> dict[str, AccessChange]:
+    combined: dict[str, AccessChange] = {}
     for grant in grants:
         for path, change in grant.changes.items():
-            combined[path] = combined.get(path, Change()) | change
+            combined[path] = combined.get(path, AccessChange()) | change
     return combined
 
 
@@ -360,7 +368,7 @@ async def _access(path: str, work: Callable[[], None]) -> None:
 
 def _explain(need: Need, error: OSError) -> UserError:
     if need.use in VOLUME_USES:
-        is_read_only = need.use is Use.PROTECTED_VOLUME
+        is_read_only = need.use is PathUse.PROTECTED_VOLUME
         return explain_open_error(
             Path(need.path), error.errno, should_create=need.may_create, is_read_only=is_read_only
         )

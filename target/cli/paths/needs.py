@@ -12,7 +12,7 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
-from target.cli.paths.permissions import Account, Use, read_trusted_text
+from target.cli.paths.permissions import PathUse, ServiceAccount, read_trusted_text
 
 DEFAULT_CEPH_CONF = "/etc/ceph/ceph.conf"
 _DEFAULT_CEPH_USER = "admin"
@@ -25,7 +25,7 @@ class Need:
     """An absolute path that the array needs. An ``is_temporary`` need ends with its command."""
 
     path: str
-    use: Use
+    use: PathUse
     may_create: bool = False
     is_temporary: bool = False
     ceph_client: str = ""
@@ -36,7 +36,7 @@ def _name_ceph_client(conf: str | None, user: str | None) -> str:
     return f"{user or _DEFAULT_CEPH_USER} {os.path.normpath(conf or DEFAULT_CEPH_CONF)}"
 
 
-def list_ceph_needs(account: Account, conf: str | None, user: str | None) -> list[Need]:
+def list_ceph_needs(account: ServiceAccount, conf: str | None, user: str | None) -> list[Need]:
     """Return Ceph's configuration file and the keyring of ``user``, if they exist. Blocks; raises UserError."""
     conf = conf or DEFAULT_CEPH_CONF
     user = user or _DEFAULT_CEPH_USER
@@ -48,7 +48,7 @@ def list_ceph_needs(account: Account, conf: str | None, user: str | None) -> lis
     for name, value in {"cluster": "ceph", "name": f"client.{user}", "type": "client", "id": user}.items():
         text = text.replace(f"${name}", value).replace(f"${{{name}}}", value)
     keyrings = [each for each in re.split(r"[,;\s]+", text) if os.path.isabs(each) and os.path.isfile(each)]
-    return [Need(path, Use.CEPH, ceph_client=_name_ceph_client(conf, user)) for path in (conf, *keyrings[:1])]
+    return [Need(path, PathUse.CEPH, ceph_client=_name_ceph_client(conf, user)) for path in (conf, *keyrings[:1])]
 
 
 def _parse_ceph_settings(text: str, user: str) -> dict[str, str]:
@@ -63,14 +63,14 @@ def _parse_ceph_settings(text: str, user: str) -> dict[str, str]:
     return sections.get("global", {}) | sections.get("client", {}) | sections.get(f"client.{user}", {})
 
 
-def list_config_needs(account: Account, path: str) -> list[Need] | None:
+def list_config_needs(account: ServiceAccount, path: str) -> list[Need] | None:
     """Return the hand-written file ``path``, if it exists, and the paths in it. Blocks; raises UserError or OSError.
 
     Return None if it is not TOML. It is not validated, because that needs the state directory, which root distrusts.
     """
     if not os.path.lexists(path):
         return []
-    needs = [Need(path, Use.INPUT)]
+    needs = [Need(path, PathUse.INPUT)]
     try:
         document = tomllib.loads(read_trusted_text(account, path))
     except tomllib.TOMLDecodeError:  # the array reports that
@@ -79,9 +79,9 @@ def list_config_needs(account: Account, path: str) -> list[Need] | None:
         texts = {key: value for key, value in table.items() if isinstance(value, str)}
         beside = {key: os.path.abspath(Path(path).parent / value) for key, value in texts.items()}
         names = [key for key in texts if key.endswith("_file") and not texts[key].startswith("$")]
-        needs += [Need(beside[key], Use.INPUT) for key in names]
+        needs += [Need(beside[key], PathUse.INPUT) for key in names]
         if os.path.isabs(texts.get("file", "")):  # a relative one is in the state directory
-            use = Use.PROTECTED_VOLUME if table.get("write_protected") else Use.VOLUME
+            use = PathUse.PROTECTED_VOLUME if table.get("write_protected") else PathUse.VOLUME
             needs.append(Need(beside["file"], use, may_create="size" in table))
         if "rbd" in texts:
             needs += list_ceph_needs(account, beside.get("ceph_conf"), texts.get("ceph_user"))
@@ -121,8 +121,8 @@ class RecordedStores:
         return None
 
     def includes(self, need: Need) -> bool:
-        if need.use is Use.CEPH:
+        if need.use is PathUse.CEPH:
             return need.ceph_client in self.ceph_clients
-        return need.use is not Use.INPUT and need.path in (
-            self.directories if need.use is Use.DIRECTORY else self.files
+        return need.use is not PathUse.INPUT and need.path in (
+            self.directories if need.use is PathUse.DIRECTORY else self.files
         )

@@ -31,7 +31,7 @@ from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, KEY_SUFFIX, SIDE_D
 _MAX_TEXT_BYTES = 16 << 20
 
 
-class Use(StrEnum):
+class PathUse(StrEnum):
     """The purpose for which the array needs a path."""
 
     VOLUME = "volume"
@@ -41,10 +41,10 @@ class Use(StrEnum):
     CEPH = "Ceph credentials"
 
 
-VOLUME_USES = Use.VOLUME, Use.PROTECTED_VOLUME
+VOLUME_USES = PathUse.VOLUME, PathUse.PROTECTED_VOLUME
 
 
-class Change(Stored, frozen=True):
+class AccessChange(Stored, frozen=True):
     """The change to one file: an ACL entry with ``permissions``, or its creation for the user."""
 
     permissions: int = 0
@@ -56,8 +56,8 @@ class Change(Stored, frozen=True):
     """True for a volume file that was not empty. If it is empty at the end, the array has erased it."""
     mount_point: str = ""
 
-    def __or__(self, other: "Change") -> "Change":
-        return Change(
+    def __or__(self, other: "AccessChange") -> "AccessChange":
+        return AccessChange(
             permissions=self.permissions | other.permissions,
             previous_permissions=self.previous_permissions | other.previous_permissions,
             is_created=self.is_created or other.is_created,
@@ -68,7 +68,7 @@ class Change(Stored, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
+class ServiceAccount:
     """The array's user."""
 
     name: str
@@ -76,7 +76,7 @@ class Account:
     gid: int
 
     @classmethod
-    def find(cls, name: str) -> "Account | None":
+    def find(cls, name: str) -> "ServiceAccount | None":
         try:
             entry = pwd.getpwnam(name)
         except KeyError:
@@ -115,13 +115,13 @@ class ChangePlanner:
     ``changes`` are to be made, in their order. ``kept`` have been made before, and must only stay recorded.
     """
 
-    def __init__(self, account: Account, known: Mapping[str, Change]) -> None:
+    def __init__(self, account: ServiceAccount, known: Mapping[str, AccessChange]) -> None:
         self._account = account
         self._known = known
-        self.changes: dict[str, Change] = {}
-        self.kept: dict[str, Change] = {}
+        self.changes: dict[str, AccessChange] = {}
+        self.kept: dict[str, AccessChange] = {}
 
-    def plan(self, path: str, use: Use, *, may_create: bool) -> None:
+    def plan(self, path: str, use: PathUse, *, may_create: bool) -> None:
         """Plan the ACL entries for a path that the operator has just named, and create a volume's missing files."""
         if use in VOLUME_USES and is_missing_device(Path(path)):
             return
@@ -130,7 +130,7 @@ class ChangePlanner:
             if use in VOLUME_USES and (found.target is None or stat.S_ISREG(found.target.status.st_mode)):
                 self._plan_companions(found)
 
-    def plan_renewal(self, path: str, use: Use, recorded: Mapping[str, Change]) -> None:
+    def plan_renewal(self, path: str, use: PathUse, recorded: Mapping[str, AccessChange]) -> None:
         """Plan the ACL entries for a granted path, which may lead to a new file, unless the user can choose that."""
         if use in VOLUME_USES and is_missing_device(Path(path)):
             return
@@ -140,36 +140,36 @@ class ChangePlanner:
             else:
                 self._plan_path(found, use, may_create=False)
 
-    def _plan_path(self, found: Resolution, use: Use, *, may_create: bool) -> None:
+    def _plan_path(self, found: Resolution, use: PathUse, *, may_create: bool) -> None:
         for directory in found.directories:
             self._require(directory, SEARCH)
         if found.target is not None:
             self._plan_existing(found.target, use)
-        elif not (may_create and use is Use.VOLUME):
+        elif not (may_create and use is PathUse.VOLUME):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         elif not self._account.can_write(found.parent):
             self._create_placeholder(found)
         if use in VOLUME_USES:
             self._keep_companions(str(found.parent.path / found.name))
 
-    def _plan_existing(self, node: Node, use: Use) -> None:
+    def _plan_existing(self, node: Node, use: PathUse) -> None:
         mode = node.status.st_mode
-        if use is Use.DIRECTORY:
+        if use is PathUse.DIRECTORY:
             if not stat.S_ISDIR(mode):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
             self._require(node, READ | WRITE | SEARCH)
-            is_made_sticky = self._known.get(str(node.path), Change()).is_made_sticky
-            is_made_writable = self.changes.get(str(node.path), Change()).permissions & WRITE
+            is_made_sticky = self._known.get(str(node.path), AccessChange()).is_made_sticky
+            is_made_writable = self.changes.get(str(node.path), AccessChange()).permissions & WRITE
             if is_made_writable and (is_made_sticky or not node.is_sticky):
-                self._add(node, Change(is_made_sticky=True))
+                self._add(node, AccessChange(is_made_sticky=True))
         elif stat.S_ISDIR(mode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
         elif not (stat.S_ISREG(mode) or stat.S_ISBLK(mode)):
             raise UserError(f"{node.path} is not a regular file", fix="name a file or a block device")
-        elif use is Use.VOLUME and mode & 0o222:  # the array refuses a file that nobody may write to
+        elif use is PathUse.VOLUME and mode & 0o222:  # the array refuses a file that nobody may write to
             self._require(node, READ | WRITE)
             if node.status.st_size:
-                self._add(node, Change(has_data=True))
+                self._add(node, AccessChange(has_data=True))
         else:
             self._require(node, READ)
 
@@ -223,7 +223,7 @@ class ChangePlanner:
 
     def _give_away(self, descriptor: int, created: Resolution) -> None:
         """Give a new file to the user. Its name is synced here, because the user may be unable to open the parent."""
-        change = Change(is_created=True, mount_point=_find_mount_point(created.parent.path))
+        change = AccessChange(is_created=True, mount_point=_find_mount_point(created.parent.path))
         self.changes[str(created.parent.path / created.name)] = change
         os.fchown(descriptor, self._account.uid, self._account.gid)
         os.fsync(descriptor)
@@ -234,23 +234,23 @@ class ChangePlanner:
             os.close(parent)
 
     def _require(self, node: Node, permissions: int) -> None:
-        known = self._known.get(str(node.path), Change())
+        known = self._known.get(str(node.path), AccessChange())
         if known.is_created:
-            self._add(node, Change(is_created=True))
+            self._add(node, AccessChange(is_created=True))
         previous = self._account.get_acl_permissions(node)
         if known.permissions:
             previous &= known.previous_permissions
         if permissions & ~(self._account.get_mode_permissions(node) | previous):
             node.check_has_one_name()
-            self._add(node, Change(permissions, previous))
+            self._add(node, AccessChange(permissions, previous))
 
-    def _add(self, node: Node, change: Change) -> None:
+    def _add(self, node: Node, change: AccessChange) -> None:
         directory = node.path if stat.S_ISDIR(node.status.st_mode) else node.path.parent
         change = replace(change, mount_point=_find_mount_point(directory))
-        self.changes[str(node.path)] = self.changes.get(str(node.path), Change()) | change
+        self.changes[str(node.path)] = self.changes.get(str(node.path), AccessChange()) | change
 
 
-def make_change(account: Account, path: str, change: Change) -> None:
+def make_change(account: ServiceAccount, path: str, change: AccessChange) -> None:
     """Give the user the permissions of ``change`` for the real ``path``."""
     with resolve(path) as found:
         if (node := found.target) is None:
@@ -262,7 +262,7 @@ def make_change(account: Account, path: str, change: Change) -> None:
         _write_entry(node, account, change.permissions | change.previous_permissions)
 
 
-def undo_change(account: Account, path: str, change: Change, remaining: Change | None) -> None:
+def undo_change(account: ServiceAccount, path: str, change: AccessChange, remaining: AccessChange | None) -> None:
     """Undo the part of ``change`` to the real ``path`` that is not ``remaining``. This never adds a permission.
 
     If nothing remains, an empty file is deleted if root has created it, or if the array has erased it. Raises
@@ -288,10 +288,10 @@ def undo_change(account: Account, path: str, change: Change, remaining: Change |
             with suppress(OSError):  # it is not an empty directory
                 os.rmdir(found.name, dir_fd=found.parent.descriptor)
         else:
-            _reduce_access(account, node, change, Change())
+            _reduce_access(account, node, change, AccessChange())
 
 
-def _reduce_access(account: Account, node: Node, change: Change, remaining: Change) -> None:
+def _reduce_access(account: ServiceAccount, node: Node, change: AccessChange, remaining: AccessChange) -> None:
     if change.permissions:
         allowed = remaining.permissions | change.previous_permissions
         _write_entry(node, account, account.get_acl_permissions(node) & allowed)
@@ -308,11 +308,11 @@ def _find_mount_point(directory: PurePath) -> str:
     return next(str(each) for each in (directory, *directory.parents) if os.path.ismount(each))
 
 
-def _are_mounted(changes: Iterable[Change]) -> bool:
+def _are_mounted(changes: Iterable[AccessChange]) -> bool:
     return all(os.path.ismount(each.mount_point) for each in changes)
 
 
-def read_trusted_text(account: Account, path: str) -> str:
+def read_trusted_text(account: ServiceAccount, path: str) -> str:
     """Return the text of a file that names further paths to grant, and that the user must not be able to change."""
     with resolve(path, may_follow=True) as found:
         if (node := found.target) is None or not stat.S_ISREG(node.status.st_mode):
@@ -340,7 +340,7 @@ def _read_acl(node: Node) -> bytes:
         raise
 
 
-def _write_entry(node: Node, account: Account, permissions: int) -> None:
+def _write_entry(node: Node, account: ServiceAccount, permissions: int) -> None:
     old = _read_acl(node)
     new = set_user_permissions(old, node.status.st_mode, account.uid, permissions)
     if new == old or not (old or permissions):

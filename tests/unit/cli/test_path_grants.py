@@ -13,21 +13,21 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
 from target.cli.paths.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.cli.paths.grants import (
-    Grant,
     Holder,
     Installation,
+    PathGrant,
     format_udev_rules,
     granted_for_command,
     granted_for_reload,
     open_grants,
 )
 from target.cli.paths.needs import Need, list_ceph_needs
-from target.cli.paths.permissions import Account, Use
+from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.configuration.site_record import SiteRecord, Store, VolumeRecord
 from target.model.management.catalog import VolumeSettings
 from target.volumes.companion_files import is_placeholder
 
-ACCOUNT = Account("array", 54321, 54321)
+ACCOUNT = ServiceAccount("array", 54321, 54321)
 
 
 def test_wider_mask_gives_other_users_nothing() -> None:
@@ -42,7 +42,7 @@ def test_wider_mask_gives_other_users_nothing() -> None:
 
 def test_udev_rules_name_only_devices_and_cannot_be_injected() -> None:
     paths = "/srv/db.img", "/dev/loop3", '/dev/disk/by-id/a", RUN+="x'
-    rules = format_udev_rules(Grant(path, Use.VOLUME, Holder.SITE, {}) for path in paths).splitlines()[1:]
+    rules = format_udev_rules(PathGrant(path, PathUse.VOLUME, Holder.SITE, {}) for path in paths).splitlines()[1:]
     matches = [rule.split(", ")[2] for rule in rules]
     assert matches == ['SYMLINK=="disk/by-id/a***RUN+**x"', 'KERNEL=="loop3"', 'SYMLINK=="loop3"']
 
@@ -109,7 +109,7 @@ def can(test: str, path: str | Path) -> bool:
 
 
 def volume(path: Path) -> Need:
-    return Need(str(path), Use.VOLUME, may_create=True)
+    return Need(str(path), PathUse.VOLUME, may_create=True)
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ async def test_dry_run_and_refusal_change_nothing(machine: Machine) -> None:
     (empty := machine.private / "empty").touch(0o600)
     before = machine.describe()
     needs = volume(machine.old), volume(empty), volume(machine.private / "new")
-    await machine.run(*needs, Need(str(machine.private), Use.DIRECTORY), is_dry_run=True)
+    await machine.run(*needs, Need(str(machine.private), PathUse.DIRECTORY), is_dry_run=True)
     assert machine.describe() == before
     with pytest.raises(UserError, match="refused"):
         await machine.run(*needs, error=UserError("refused"))
@@ -134,7 +134,7 @@ async def test_dry_run_and_refusal_change_nothing(machine: Machine) -> None:
 
 async def test_command_with_an_unknown_outcome_keeps_its_volume_but_not_its_image(machine: Machine) -> None:
     new = machine.private / "new"
-    image = Need(str(machine.old), Use.INPUT, is_temporary=True)
+    image = Need(str(machine.old), PathUse.INPUT, is_temporary=True)
     with pytest.raises(UserError):
         await machine.run(volume(new), image, error=UserError("lost", code=ErrorCode.UNREACHABLE))
     await machine.record()  # as during a move, which records the file last
@@ -170,7 +170,7 @@ async def test_planted_link_is_refused(machine: Machine, link: Callable[[Path, P
     (store := machine.private / "store").mkdir()
     (store / "disk.snapshots").mkdir()
     (store / "disk").write_text("data")
-    await machine.run(Need(str(store), Use.DIRECTORY), volume(store / "disk"))
+    await machine.run(Need(str(store), PathUse.DIRECTORY), volume(store / "disk"))
     (store / name).unlink(missing_ok=True)
     link(machine.old, store / name)
     await machine.start()
@@ -210,7 +210,7 @@ async def test_link_in_a_revoked_side_directory_is_not_followed(machine: Machine
 async def test_links_in_a_revoked_store_are_refused_unless_root_has_made_them(machine: Machine) -> None:
     (store := machine.private / "store").mkdir(0o755)
     (store / "of-root").symlink_to(machine.old)
-    await machine.run(Need(str(store), Use.DIRECTORY))
+    await machine.run(Need(str(store), PathUse.DIRECTORY))
     await machine.record(store / "disk")
     assert as_array("ln", "-s", machine.old, store / "soft")
     assert not as_array("mv", store / "of-root", store / "moved")
@@ -264,7 +264,7 @@ async def test_killed_command_keeps_its_volume_but_not_its_image(machine: Machin
     unused_process = 1 << 23  # above PID_MAX_LIMIT
     async with open_grants(machine.installation) as grants:
         await grants.add(volume(new), Holder.COMMAND, unused_process)
-        await grants.add(Need(str(machine.old), Use.INPUT, is_temporary=True), Holder.COMMAND, unused_process)
+        await grants.add(Need(str(machine.old), PathUse.INPUT, is_temporary=True), Holder.COMMAND, unused_process)
     await machine.record()
     assert can("-w", new) and can("-w", f"{new}.snapshots") and not can("-r", machine.old)
 
@@ -272,7 +272,7 @@ async def test_killed_command_keeps_its_volume_but_not_its_image(machine: Machin
 async def test_entry_of_the_administrator_is_restored(machine: Machine) -> None:
     acl = set_user_permissions(b"", 0o700, ACCOUNT.uid, SEARCH)
     os.setxattr(machine.private, ACL_XATTR, acl)
-    await machine.run(Need(str(machine.private), Use.DIRECTORY), is_dry_run=True)
+    await machine.run(Need(str(machine.private), PathUse.DIRECTORY), is_dry_run=True)
     assert os.getxattr(machine.private, ACL_XATTR) == acl
 
 
