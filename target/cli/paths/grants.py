@@ -4,11 +4,12 @@
    ``target.cli.paths.permissions`` makes the changes, and ``paths.json`` records them.
 2. If the command is refused, or is a dry run, the grant is revoked. Otherwise the site record holds it, also if the
    outcome is unknown.
-3. ``pairvol path apply`` revokes the grants that the record has used and no longer uses, and repeats the others,
+3. ``pairvol path apply`` revokes the grants of paths that were removed from the site record. It reapplies the others,
    because a device node loses its ACL when it is recreated. It runs before the array starts, when the record changes,
    and from a udev rule for each granted device.
 
-Only root's command line and root's files add a path. The array can make a grant end, but never begin.
+Only a command run by root, or a file owned by root, can grant a path. The array can cause a grant to be revoked, but
+cannot create one.
 """
 
 import asyncio
@@ -59,7 +60,11 @@ class Holder(StrEnum):
 
 
 class PathGrant(Stored, frozen=True):
-    """A path, with the ``changes`` that it needs by real path. ``process`` is the ID of a holding command."""
+    """A granted path.
+
+    ``changes`` has the permission changes that the grant needs, keyed by resolved path. ``process`` is the PID of the
+    command that holds the grant, or 0.
+    """
 
     path: str
     use: PathUse

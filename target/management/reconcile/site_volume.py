@@ -168,7 +168,7 @@ class SiteVolume:
     ) -> None:
         """Add a volume, with its pair if it has an ``origin``.
 
-        A volume that is to get another WWID ``is_hidden``, so that hosts never see it under the one of its store.
+        Set ``is_hidden`` if the volume's WWID will change, so that hosts never see the store's original WWID.
         """
         record = VolumeRecord(settings, store, origin=origin, is_write_protected=is_read_only)
         if is_hidden:
@@ -265,7 +265,7 @@ class SiteVolume:
     # Removal
 
     def check_snapshots(self, *, may_lose: bool) -> None:
-        """Raise UserError if a snapshot is being restored or, unless the removal ``may_lose`` it, is valid."""
+        """Raise UserError if a snapshot is being restored, or if a valid snapshot exists and ``may_lose`` is False."""
         config = self._array.config
         for each in self._array.snapshots.list_records(volume=self.name):
             if not each.kind.is_temporary and each.state is SnapshotState.RESTORING:
@@ -348,13 +348,16 @@ class SiteVolume:
     async def _write(
         self, record: VolumeRecord | None, prepare: Preparation | None = None, undo: Undoing | None = None
     ) -> None:
-        """Replace the record with one that was derived from it without an ``await``. None removes the volume."""
+        """Replace the volume's record, or remove the volume if ``record`` is None.
+
+        The caller must not ``await`` between reading the current record and calling this method.
+        """
         before = self.record
 
         async def check(config: ArrayConfig) -> None:
             if self.record != before:
                 raise UserError(f"another command has just changed volume {self.name}", fix="repeat the command")
-            # This precedes the write, after which the array could not start again.
+            # Check before writing: a record with invalid sizes would prevent the array from starting.
             check_sizes(config, {each.name: each.size_bytes or 0 for each in config.volumes})
             if prepare is not None:
                 await prepare(config)

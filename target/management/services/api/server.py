@@ -222,7 +222,8 @@ async def _respond_at_end(client: Client, http: HttpServerStream, running: Runni
 async def _wait_for_news(client: Client, running: RunningCommand) -> list[Progress]:
     """Return the command's new progress after at most ``KEEPALIVE_SECONDS``. Raises EOFError if the client has left.
 
-    The end of the client's data may be a half-close. It counts only for a read-only command, which nothing else ends.
+    EOF from the client may be only a half-close. It is treated as a disconnection only for a read-only command, which
+    could otherwise run indefinitely.
     """
     progress = await running.take_progress(KEEPALIVE_SECONDS)
     if not running.has_ended and (client.writer.is_closing() or (running.is_read_only and client.reader.at_eof())):
