@@ -50,8 +50,9 @@ class Sites:
         """Run a command of qemu-io as node1, which logs in without CHAP unless ``account`` has QEMU's options."""
         if not account:
             await self.machines[site].run(f"pairvol host set {_NODE1} --no-chap")
-        row = (await self.run(Command(site, "pairvol site list"))).splitlines()[1].split()
-        disk = f"driver=iscsi,transport=tcp,portal={row[-2]},target={row[-1]},lun={lun},initiator-name={_NODE1}"
+        row = (await self.run(Command(site, "pairvol site list"))).splitlines()[1]
+        *_, portal, _store, target = re.split(r"  +", row.strip())
+        disk = f"driver=iscsi,transport=tcp,portal={portal},target={target},lun={lun},initiator-name={_NODE1}"
         await self.run(Command(site, f"qemu-io --image-opts {disk}{account} -c '{operation}'"))
 
 
