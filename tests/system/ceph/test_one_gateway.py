@@ -9,13 +9,13 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from scripts.harness.configuration import PairSpec
 from scripts.libiscsi_suite.kinds import Kind
 from scripts.libiscsi_suite.suite_run import Tool, list_tests, run_kind
-from storage_model.errors import UserError
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.volume import InTransition
@@ -274,10 +274,8 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
 async def test_volume_add_takes_the_size_of_the_image(gateways: Gateways, tmp_path: Path) -> None:
     async with PairOfArrays(tmp_path, []) as arrays:
         await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
-        options = {"rbd": gateways.image, "ceph_conf": str(gateways.ceph.conf)}
-        with pytest.raises(UserError, match="cannot be replicated: it is an RBD image"):
-            await manage(arrays.a.state, "volume add", name="db", mode="active/passive", options=options)
-        added = await manage(arrays.a.state, "volume add", name="db", options=options)
+        options: dict[str, Any] = {"rbd": gateways.image, "ceph_conf": str(gateways.ceph.conf)}
+        added = await manage(arrays.a.state, "volume add", name="db", mode="active/passive", **options)
         assert (added["size"], added["warning"]) == ("64MiB", "")
         assert (await arrays.a.write(0, 0, X)).status == 0
         assert (await asyncio.to_thread(gateways.content)).rstrip(b"\0") == X

@@ -4,6 +4,7 @@
 . /share/setup.sh
 
 paths() { multipathd show paths format '%d %w %t %T' | awk -v wwid="$WWID" '$2 == wwid && $3 $4 == "activeready" { print "/dev/" $1 }'; }
+all_paths() { multipathd show paths format '%d %w' | awk -v wwid="$WWID" '$2 == wwid { print "/dev/" $1 }'; }
 has_both_paths() { [ "$(paths | wc -l)" = 2 ]; }
 disk=/dev/mapper/$WWID
 until_true has_both_paths
@@ -26,8 +27,8 @@ while hear_order; do
         command) run_command ;;
         paths) until_true has_both_paths && announce paths ;;
         size) announce size "$(blockdev --getsize64 "$disk")" ;;
-        reservations) # as each array reports them
-            for path in $(paths); do
+        reservations) # as each array reports them; multipathd may fail a path just when its array returns
+            for path in $(all_paths); do
                 until_true sg_turs "$path"
                 sg_persist -n -s "$path" | xargs
             done | sort >/share/output
