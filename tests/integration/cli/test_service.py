@@ -66,7 +66,7 @@ def test_unit_files_are_valid_and_hardened(require_tool: Callable[[str], str], t
         text = unit.read_text().replace("/usr/local/bin/", "/bin/true ")
         copy = tmp_path / unit.name
         copy.write_text(text)
-        exposure = 28 if unit.stem == "pairvol" else 20  # of 100; the array may open any file or block device
+        exposure = 28 if unit.stem in ("pairvol", "pairvol-paths") else 20  # of 100; a store may be at any path
         for arguments in (["verify", "--man=no"], ["security", "--offline=true", f"--threshold={exposure}"]):
             result = subprocess.run([analyze, *arguments, copy], capture_output=True, text=True, timeout=30)
             assert result.returncode == 0, result.stdout + result.stderr

@@ -26,7 +26,7 @@ from tests.support.array_process import ArrayProcess, running_array
 from tests.support.idle_clients import idle_http_clients
 from tests.support.management import manage
 
-WEB = ROOT / "target" / "management" / "web"
+WEB = ROOT / "target" / "management" / "services" / "web"
 HTTP = "--http", "127.0.0.1:0"
 
 
@@ -108,7 +108,7 @@ def test_metrics_report_host_io_latency_and_claims(tmp_path: Path, require_tool:
         'pair_primary{pair="data"} 1.0',
     ):
         assert line in a, a
-    assert not re.search("(?i:[ps][-_]vol\\b|active/active|serial)|PSU[ES]|PAIR|SMPL|COPY", a)
+    assert not re.search("(?i:[ps][-_]vol\\b|stretched|serial)|PSU[ES]|PAIR|SMPL|COPY", a)
     assert 'claims_total{outcome="withdrawn",pair="quorum"} 1.0' in b
     referenced = set(
         re.findall(r"pairvol_\w+", (WEB / "dashboard.json").read_text() + (WEB / "alerts.yml").read_text())

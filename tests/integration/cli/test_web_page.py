@@ -161,7 +161,7 @@ async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_pa
         heights = await browser.evaluate(_HEIGHTS)
         assert len(heights) == 3 and all(0 <= y < 99 for y in heights), "each plot has a point above its baseline"
         await check_page(browser, "load", "good", "IOPS", "Throughput", "Latency", "Replication link")
-        assert not re.search("[PS]-VOL|PSU[ES]|active/active", await browser.evaluate("volumes.innerText"))
+        assert not re.search("[PS]-VOL|PSU[ES]|stretched", await browser.evaluate("volumes.innerText"))
 
         await browser.evaluate("plotted.value = 'idle'; plotted.dispatchEvent(new Event('change'))")
         await wait_until(partial(is_plotted, 0), within=DEADLINE_SECONDS, what="the plots of the idle volume")
