@@ -432,11 +432,11 @@ async def test_plan_for_active_passive_says_that_the_hosts_of_the_s_vol_lose_the
 
 
 async def test_new_copy_needs_space_for_the_snapshots_of_the_s_vol(sites: ManagedSites) -> None:
-    regroup = partial(sites.berlin.manage, "volume set", name="db", group="other", dry_run=True)
+    change_mode = partial(sites.berlin.manage, "volume set", name="db", mode="active/passive", dry_run=True)
     await sites.berlin.manage("snapshot create", name="db", snapshot="nightly")
-    assert not (await regroup())["space"]
+    assert not (await change_mode())["space"]
     await sites.paris.manage("snapshot create", name="db", snapshot="nightly")
-    (need,) = (await regroup())["space"]
+    (need,) = (await change_mode())["space"]
     assert (need["site"], Path(need["path"]).name) == ("paris", "db.img.snapshots")
 
 
