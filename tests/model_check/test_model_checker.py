@@ -48,7 +48,7 @@ def test_search_stopped_by_state_limit_is_incomplete() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.active_active])
-def test_first_600_states_of_unactive_active_scope_have_no_violation(name: str) -> None:
+def test_first_600_states_of_active_passive_scope_have_no_violation(name: str) -> None:
     outcome = run_search(SCOPES[name], Limits(states=600, audits=2))
     assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.states >= 600 or outcome.complete
