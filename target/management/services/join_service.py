@@ -123,8 +123,8 @@ class JoinService:
         async with context.this_site():
             state_dir = context.reloader.files.state_dir.absolute()
             stores = await reply.choose_stores(context.record, state_dir, self._joins.files)
+            await context.catalog.merge(reply.catalog)  # first, so that the witness is known when the link comes up
             await context.change_record(lambda record: reply.apply_to(record, token, stores))
-            await context.catalog.merge(reply.catalog)  # second, or the reconciler would choose the stores
             self._joins = await asyncio.to_thread(record_joined, self._directory, token)
         context.array.remote.join_problem = ""
         log.info("site %s: joined %s", context.site, token.issuer)

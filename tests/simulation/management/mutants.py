@@ -30,7 +30,7 @@ MUTANTS = {
     ),
     "swap-after-failover": Mutant(restore, "MAX_OUTAGE_SECONDS", float("inf")),
     "served-replica-overwritten": Mutant(Reconciler, "_check_overwritable", lambda *arguments: None),
-    "successor-forgotten": Mutant(Reconciler, "_make_successor", lambda *arguments: None, "set-group/cut-link/9"),
+    "successor-forgotten": Mutant(Reconciler, "_make_successor", lambda *arguments: None, "set-mode/cut-link/9"),
 }
 
 

@@ -68,7 +68,7 @@ def judge(name: str, invocation: Invocation, undisturbed: Outcome, outcome: Outc
         found = outcome.after.items()
         nearest = min(undisturbed.after, undisturbed.before, key=lambda state: len(state.items() ^ found))
         subjects = sorted({subject for subject, _ in nearest.items() ^ found})
-        differences = "; ".join(f"{subject}: {outcome.after.get(subject)}" for subject in subjects)
+        differences = "; ".join(f"{each}: {outcome.after.get(each)!r}, not {nearest.get(each)!r}" for each in subjects)
         label = "after" if nearest is undisturbed.after else "before"
         return CellResult(name, Verdict.FAILED, f"half done; unlike the state {label} the command: {differences}")
     if outcome.status == invocation.success:
