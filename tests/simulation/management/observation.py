@@ -35,7 +35,9 @@ async def observe(world: World, writer: Writer, wwids: dict[str, str]) -> State:
 async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State:
     state: State = {}
     health = await _query(world, "health", site)
-    state["health"] = " ".join(sorted({f"{each['kind']}({each['subject']})" for each in health["findings"]}))
+    # A session stays marked as stale even if its WWID returns, until a fault ends it. The WWIDs are compared below.
+    findings = [each for each in health["findings"] if each["kind"] != "stale_lun_mapping"]
+    state["health"] = " ".join(sorted({f"{each['kind']}({each['subject']})" for each in findings}))
     # An active/active volume fails over by itself, so its primary may be at either site.
     primaries = {each["name"]: each["primary"] for each in health["volumes"] if each["kind"] != "active/active"}
     for volume in (await _query(world, "volume list", site))["volumes"]:
