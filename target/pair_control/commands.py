@@ -417,7 +417,7 @@ async def activate(pairs: PairAccess, operator: Operator, request: ActivateReque
     for unit in units:
         if not unit.gateway_role:
             raise UserError(
-                f"activate {unit.volume}: not an unpaired Ceph volume",
+                f"activate {unit.volume}: not a Ceph volume that gateways share",
                 fix=f"to serve a replicated volume here, run pairvol pair swap {unit.volume}",
             )
     inactive = (unit.volume for unit in units if unit.gateway_role != "active")

@@ -71,7 +71,7 @@ examples:
   pairvol volume set db --active-active --force"""
 
 _GROW_EPILOG = """\
-Enlarge a block device, an NBD export or an RBD image first, at both sites; SIZE is then optional.
+Enlarge a block device or an NBD export first, at both sites; SIZE is then optional.
 Volumes cannot shrink.
 
 example:

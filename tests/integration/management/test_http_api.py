@@ -108,7 +108,7 @@ async def test_client_that_half_closes_gets_the_result_of_a_command_with_progres
 
 async def test_dry_run_of_activate_refuses_a_volume_without_a_gateway(state: Path) -> None:
     status, failure = await send(state, "POST /v1/volume/activate", b'{"volumes": ["0"], "dry_run": true}')
-    assert status == 409 and "not an unpaired Ceph volume" in failure["problem"]
+    assert status == 409 and "not a Ceph volume that gateways share" in failure["problem"]
 
 
 async def test_openapi_document_has_every_command(state: Path) -> None:
