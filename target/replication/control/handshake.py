@@ -8,7 +8,7 @@ import logging
 from dataclasses import replace
 
 from storage_model.formats import encode_json
-from storage_model.pair.record import SUSPENDED_STATES, PairEpoch, PairRefused
+from storage_model.pair.record import MIRRORED_STATES, SUSPENDED_STATES, PairEpoch, PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import PeerStatusFlag, encode_parts, pair_status_frame
@@ -244,6 +244,8 @@ class Handshake:
         if PeerStatusFlag.RECEIVER_WRITTEN in health_flags and replica.is_rolled_back:
             await replica.save_ahead(replica.identity.serial)  # so that the resync assigns a new WWID
         await replica.save_rolled_back(rolled_back)
+        if replica.is_rolled_back and replica.state in MIRRORED_STATES:  # the state comes from an adopted epoch
+            await replica.suspend("this replica was rolled back")
 
     @property
     def needs_resend(self) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.states import PairState, PairVerb, Side
 from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.waiting import wait_until
 from tests.support.two_sites.array import Site, block
@@ -139,3 +139,27 @@ async def test_disk_that_recovers_before_failover_keeps_later_writes(pair: Activ
         assert await write(pair.a, 0, "kept")
     await pair.until_failover_ready()
     assert pair.a.stored(0) == pair.b.stored(0) == "kept"
+
+
+@pytest.mark.parametrize("sites", ["ab", "ba"])
+async def test_array_restored_to_a_split_does_not_adopt_in_sync(pair: ActiveActive, sites: str) -> None:
+    """The array returns before the tiebreak of its peer, whose epoch therefore still says PAIR."""
+    restored, intact = (getattr(pair, name) for name in sites)
+    await pair.a.do(PairVerb.SPLIT)
+    await pair.until(PairState.PSUS)
+    backup = restored.disk.record
+    await pair.a.do(PairVerb.RESYNC)
+    await wait_until(lambda: pair.a.replica.is_failover_ready and pair.b.replica.is_failover_ready)
+    assert await write(intact, 1, "new")
+    pair.witness.set_reachable_from()
+    await restored.crash()
+    restored.disk.record = backup
+    await restored.disk.volume.write(len(block("")), block("old"))
+    await restored.start()
+    for site in (restored, intact):
+        await site.replica.save_rolled_back({restored.serial})
+    await pair.connect()
+    await pair.until(PairState.PSUE)
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL if intact is pair.a else Side.S_VOL)
+    await pair.until(PairState.PAIR)
+    assert restored.stored(1) == "new"
