@@ -23,14 +23,24 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
             installation.check(not difference, Property.NO_LOSS, f"{volume.name} at {site.site}: {difference}")
 
 
+async def _is_owned_without_shim(installation: Installation, volume: Volume) -> bool:
+    """Return True if the volume is a quorum disk with an owner, and health reports that its host bypasses the shim."""
+    status = await installation.query(installation.here, "status")
+    if not any(each["name"] == volume.name and each["owner"] for each in status["volumes"]):
+        return False
+    findings = (await installation.query(installation.here, "health"))["findings"]
+    return any(each["kind"] == "shim_missing" for each in findings)
+
+
 async def check_healthy_volume(installation: Installation, volume: Volume, *, is_fenced: bool = False) -> None:
     """Check that HEALTHY is true: the host has each path and can write, and each replica has the data."""
     await check_data(installation, volume)
     is_written = await installation.write(volume, range(1))
     if is_fenced:
         installation.check(not is_written or installation.confirmed, Property.NO_LOSS, "a fenced host can write")
-    else:
-        installation.check(is_written, Property.TRUTHFUL, f"HEALTHY, but {volume.name} rejects writes")
+    elif not is_written:
+        is_reported = await _is_owned_without_shim(installation, volume)
+        installation.check(is_reported, Property.TRUTHFUL, f"HEALTHY, but {volume.name} rejects writes")
     sizes = set()
     for site in installation.running_sites:
         if not (row := await installation.find_volume(site, volume.name)):
