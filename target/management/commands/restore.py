@@ -303,14 +303,14 @@ def _is_passive(replica: Replica) -> bool:
 
 
 async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Restoration) -> list[str]:
-    """Wait for the resync, and return the borrowed P-VOLs to the peer. Return the steps that are left."""
+    """Wait for the resync, and for the return of the borrowed P-VOLs. Return the steps that are left."""
     first = pairs.controls[0]
     peer = context.array.config.peer_site_name
     name = first.group_name if len(pairs.controls) > 1 else first.replica.identity.name
     notes = []
     if await _wait_for_resync(context, pairs):
         with suppress(UserError):
-            await _return_p_vols(context, restoration)
+            await resume_restore.function(context, restoration)
             await _wait_for_resync(context, pairs)
     elif first.replica.is_connected:
         notes.append(f"{name} is still suspended; see pairvol health")
@@ -351,8 +351,12 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
             unsettled.append(name)
     if unsettled:
         raise UserError(f"{', '.join(unsettled)}: not in sync yet", fix="see pairvol health")
-    if all(each.replica.state is PairState.PAIR for each in controls):  # otherwise an operator has split them
-        await _return_p_vols(context, request)
+    is_settled = all(build_pair_status(each.replica).is_settled for each in controls)  # or an operator has split them
+    if is_settled and (borrowed := _list_borrowed(context, request)):
+        replica = borrowed[0].replica
+        swap = _SwapRequest(replica.identity.name, replica.record.committed.epoch)
+        async with context.both_sites() as peer:
+            await peer.run(_take_back, swap)
 
 
 async def _wait_for_peer(context: Context) -> bool:
@@ -376,14 +380,6 @@ def _list_borrowed(context: Context, restoration: _Restoration) -> list[PairCont
     """Return the borrowed pairs whose P-VOLs are still here. That of a quorum disk stays with a host that wins it."""
     controls = [each for each in _find_controls(context, restoration.borrowed) if each.replica.role is PairRole.P_VOL]
     return [] if any(each.replica.quorum_owner for each in controls) else controls
-
-
-async def _return_p_vols(context: Context, restoration: _Restoration) -> None:
-    if borrowed := _list_borrowed(context, restoration):
-        replica = borrowed[0].replica
-        request = _SwapRequest(replica.identity.name, replica.record.committed.epoch)
-        async with context.both_sites() as peer:
-            await peer.run(_take_back, request)
 
 
 async def _change_pair(control: PairControl, request: PairRequest) -> None:
