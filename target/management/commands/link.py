@@ -9,7 +9,6 @@ listens:
 """
 
 import asyncio
-import errno
 import ssl
 from collections.abc import Callable
 from dataclasses import replace
@@ -22,6 +21,7 @@ from storage_model.pair.states import FenceLevel, PairState
 from target.array.peer import Peer
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.site_record import Setup
+from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import (
     Context,
     PeerSession,
@@ -32,6 +32,7 @@ from target.management.execution.context import (
     step,
 )
 from target.management.setup.greeting import fetch_greeting, format_fingerprint
+from target.management.setup.site_directory import check_is_local
 from target.model.management.command import Request
 from target.model.management.link import (
     LINK_MOVE,
@@ -224,15 +225,12 @@ async def check_address(context: Context, request: _AddressRequest) -> None:
     address = _parse(request.address)
     if not require_setup(context).listen_host:
         try:
-            server = await asyncio.get_running_loop().create_server(
-                asyncio.Protocol, address.host, 0, start_serving=False
-            )
-        except OSError:
+            await asyncio.to_thread(check_is_local, address.host)
+        except UserError:
             raise UserError(
                 f"{address.host} is not an address of the machine of {context.array.config.site_name}",
                 fix="add it there first, and keep the previous one until the link has moved",
             ) from None
-        server.close()
 
 
 @step("link.set_listen")
@@ -241,18 +239,10 @@ async def set_listen(context: Context, request: _AddressRequest) -> str:
     old = require_setup(context)
     new = replace(old, link_address=split_address(request.address))
     if require_link(context)[0].link.is_dialer and new.local_link_address.port != old.local_link_address.port:
-        await _check_port_is_free(new.local_link_address)
+        # The connecting array needs the port only later, for the join of a replacement.
+        await probe_listener("--link-address", new.local_link_address, ())
     await context.change_record(lambda record: replace(record, setup=new))
     return str(old.link_address)
-
-
-async def _check_port_is_free(address: Address) -> None:
-    """Raise UserError if ``address`` is in use. The connecting array needs it only later, for a replacement's join."""
-    try:
-        (await asyncio.get_running_loop().create_server(asyncio.Protocol, *address, start_serving=False)).close()
-    except OSError as error:
-        if error.errno == errno.EADDRINUSE:
-            raise UserError(f"{address} is in use", fix="choose another port") from None
 
 
 @step("link.set_peer")

@@ -168,7 +168,7 @@ async def test_refused_commands_change_nothing(
         with socket.create_server(("127.0.0.1", 0)) as taken:
             used = f"127.0.0.1:{taken.getsockname()[1]}"
             refusals: dict[str, Callable[[], Awaitable[object]]] = {
-                "is in use; choose another port": partial(move, name="berlin", address=used),
+                "--link-address .* in use; choose another address or port": partial(move, name="berlin", address=used),
                 "the sites are berlin and paris": partial(move, name="rome", address="127.0.0.1"),
                 "not an address of the machine": partial(move, address="198.51.100.77"),
                 "four numbers from 0 to 255": partial(move, address="127.0.4.256"),
