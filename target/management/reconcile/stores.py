@@ -5,11 +5,10 @@ The path in a ``Store`` must be absolute here. All functions raise UserError.
 
 import asyncio
 import os
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import count
 from pathlib import Path
 
 from storage_model.errors import UserError
@@ -26,6 +25,8 @@ from target.volumes.file_opening import file_size, open_descriptor
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import sidecar_path
+
+MAX_GENERATED_NAMES = 1000
 
 
 def open_pool(store: Store) -> RbdPool:
@@ -53,20 +54,30 @@ def check_can_hold(place: DefaultStore, name: str, settings: VolumeSettings) -> 
         )
 
 
-async def choose_unused_store(
-    place: DefaultStore, base: Path, name: str, settings: VolumeSettings, taken: Collection[str] = ()
-) -> Store:
-    """Return a store for the volume ``name`` that does not exist yet, and so holds no old data.
+async def _has_store_or_key(store: Store) -> bool:
+    has_key = store.file is not None and await store_exists(Store(file=str(key_path(Path(store.file)))))
+    return has_key or await store_exists(store)
 
-    ``base`` is the state directory, and ``taken`` has the locations of the configured stores, which may be missing.
+
+async def choose_unused_store(
+    place: DefaultStore,
+    base: Path,
+    name: str,
+    settings: VolumeSettings,
+    taken: Collection[str] = (),
+    is_in_use: Callable[[Store], Awaitable[bool]] = _has_store_or_key,
+) -> Store:
+    """Return the first store in ``place`` for the volume ``name`` that is not in use. Raises UserError.
+
+    By default, that is one that does not exist yet, and so holds no old data. ``base`` is the state directory, and
+    ``taken`` has the locations of the configured stores, which may be missing.
     """
     check_can_hold(place, name, settings)
-    for number in count(1):
+    for number in range(1, MAX_GENERATED_NAMES):
         store = make_absolute(place.make_store(name, number), base)
-        has_key = store.file is not None and await store_exists(Store(file=str(key_path(Path(store.file)))))
-        if not (store.location in taken or has_key or await store_exists(store)):
-            break
-    return store
+        if not (store.location in taken or await is_in_use(store)):
+            return store
+    raise UserError(f"{place.describe()} has no unused name for volume {name}", fix="choose one with --file")
 
 
 async def store_exists(store: Store) -> bool:

@@ -37,7 +37,13 @@ from target.management.commands.volume.facts import VolumeRequest, measure_data,
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume, find_store
-from target.management.reconcile.stores import check_can_hold, make_absolute, open_pool, probe_file_data, store_exists
+from target.management.reconcile.stores import (
+    choose_unused_store,
+    make_absolute,
+    open_pool,
+    probe_file_data,
+    store_exists,
+)
 from target.model.health.group_advice import find_resync_tear
 from target.model.management.command import Request
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
@@ -60,8 +66,6 @@ from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import read_volume_id
-
-MAX_GENERATED_NAMES = 1000
 
 log = logging.getLogger("pairvol.management")
 
@@ -357,25 +361,23 @@ async def _choose_new_store(volume: SiteVolume, place: DefaultStore, size_bytes:
     command has left behind is used again.
     """
     assert volume.record is not None
-    check_can_hold(place, volume.name, volume.record.settings)
     with suppress(OSError, StoreUnresponsive):
         old = volume.path
         if place == DefaultStore() and old is not None and await access_store(old, partial(_is_missing_file, old)):
             place = DefaultStore(str(old.parent))
-    taken = {*volume.list_locations(), str(volume.path), volume.require().remote_url}
-    for number in range(2, MAX_GENERATED_NAMES):
-        store = make_absolute(place.make_store(volume.name, number), volume.base)
-        if store.location not in taken and await _is_unused(store, volume.require(), size_bytes):
-            return store
-    raise UserError(f"{place.describe()} has no unused name for volume {volume.name}", fix="choose one with --file")
+    config = volume.require()
+    original = make_absolute(place.make_store(volume.name, 1), volume.base)  # a number marks a store as a replacement
+    taken = {*volume.list_locations(), str(volume.path), config.remote_url or "", original.location}
+    is_in_use = partial(_is_unusable, volume=config, size_bytes=size_bytes)
+    return await choose_unused_store(place, volume.base, volume.name, volume.record.settings, taken, is_in_use)
 
 
-async def _is_unused(store: Store, volume: VolumeConfig, size_bytes: int) -> bool:
+async def _is_unusable(store: Store, volume: VolumeConfig, size_bytes: int) -> bool:
     if store.file is None:
-        return not await store_exists(store)
+        return await store_exists(store)
     with suppress(UserError):
-        return not await _is_in_use(Path(store.file), volume, size_bytes)
-    return False
+        return await _is_in_use(Path(store.file), volume, size_bytes)
+    return True
 
 
 def _is_missing_file(path: Path) -> bool:
