@@ -270,3 +270,13 @@ async def test_concurrent_adds_from_both_sites_do_not_stall_another_volume(array
     assert sorted(result["lun"] for result in results) == list(range(1, CONCURRENT_ADDS + 1))
     status = await a.status(0)
     assert (status.state, status.epoch) == (PairState.PAIR, epoch)
+
+
+@pytest.mark.slow
+async def test_volume_whose_removal_was_interrupted_is_not_added_again(arrays: PairOfArrays) -> None:
+    """Its store may be half erased."""
+    await add(arrays.a, "solo", mode="local")
+    await mark_pending(arrays.a, "solo", Pending.REMOVE)
+    for mode in ("local", "active/passive"):
+        with pytest.raises(UserError, match=r"removal of volume solo .* was interrupted"):
+            await add(arrays.a, "solo", mode=mode)
