@@ -1,0 +1,48 @@
+"""The lookup and the download of a recovery point, for the commands that restore one. [IO]"""
+
+from collections.abc import Mapping
+
+from storage_model.errors import UserError
+from target.backup.copier import Copier
+from target.backup.images import SnapshotImage, VolumeImage
+from target.backup.transfer import download, explain_damage
+from target.management.commands.snapshots import report_while
+from target.management.execution.context import Context
+from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from target.model.management.backup import (
+    LATEST,
+    PromoteRequest,
+)
+from target.model.management.progress import Progress
+
+_MAX_SUGGESTIONS = 3
+
+
+async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoint | None:
+    """Return the point whose name is or starts with the requested one, or None if there are none. Raises UserError."""
+    if not (points := (await vault.call(LIST, ListRequest(request.name))).points):
+        return None
+    found = [points[-1]] if request.point == LATEST else [each for each in points if each.point == request.point]
+    found = found or [each for each in points if request.point and each.point.startswith(request.point)]
+    if len(found) != 1:
+        examples = ", ".join(each.point for each in (found or points)[-_MAX_SUGGESTIONS:])
+        raise UserError(
+            f"{request.point[:40]!r} matches {len(found) or 'no'} recovery points of {request.name}",
+            fix=f"give {LATEST}, or one from pairvol backup list {request.name}, such as {examples}",
+        )
+    if found[0].problem:
+        raise explain_damage(found[0], found[0].problem)
+    return found[0]
+
+
+async def download_point(
+    context: Context, vault: VaultAccess, point: RecoveryPoint, targets: Mapping[str, VolumeImage | SnapshotImage]
+) -> None:
+    def describe_progress() -> Progress:
+        return Progress(f"copying {describe_point(point)}", copier.done_bytes, copier.total_bytes)
+
+    await report_while(context, download(vault, point, targets, copier := Copier()), describe_progress)
+
+
+def describe_point(point: RecoveryPoint) -> str:
+    return f"recovery point {point.point} of {point.name}"
