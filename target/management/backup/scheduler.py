@@ -26,6 +26,7 @@ from target.array.served_volume import ServedVolume, make_throttle
 from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
 from target.backup.transfer import Upload
+from target.configuration.pairs import describe_member
 from target.management.backup.restored_volumes import settle_volumes
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
@@ -124,7 +125,21 @@ def describe_source(volume: ServedVolume) -> VolumeShape:
             f"volume {volume.name} cannot be sent to a vault, because {reason}",
             fix="copy it from a host, with pairvol snapshot export",
         )
-    return VolumeShape(_name_at_both_sites(volume), volume.unit.volume.size_bytes, volume.config.block_length)
+    config = volume.config
+    pair = None if volume.pair is None else volume.pair.config
+    member = describe_member(config, pair)
+    return VolumeShape(
+        name=member.shared_name,
+        size_bytes=volume.unit.volume.size_bytes,
+        block=config.block_length,
+        physical=config.physical_block_length,
+        is_thin=config.thin,
+        is_quorum=config.quorum,
+        group=member.group or None,
+        mode=member.mode,
+        fence="never" if pair is None else pair.fence.name.lower(),
+        reads="lease" if pair is not None and pair.uses_read_lease else "confirmed",
+    )
 
 
 class _Job(ABC, Generic[_ScheduleT]):

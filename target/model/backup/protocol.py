@@ -9,6 +9,7 @@ from typing import Annotated, Protocol, TypeAlias
 from msgspec import Meta
 
 from storage_model.formats import Message, Unsigned
+from target.model.management.catalog import Mode, Reads
 from target.model.management.command import CommandSpec, Request, RequestT, ResultT
 
 BATCH_REGIONS = 32
@@ -22,11 +23,18 @@ _Id: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,32}\Z")]
 
 
 class VolumeShape(Message, frozen=True):
-    """A volume's name at its source, and its geometry in bytes."""
+    """A volume's name at its source, its geometry in bytes, and the settings that a volume with its data keeps."""
 
     name: _Name
     size_bytes: Annotated[int, Meta(gt=0, le=MAX_VOLUME_BYTES)]
     block: int
+    physical: Unsigned | None = None
+    is_thin: bool = True
+    is_quorum: bool = False
+    group: _Name | None = None
+    mode: Mode = Mode.LOCAL
+    fence: Annotated[str, Meta(pattern=r"\A(never|status|data)\Z")] = "never"
+    reads: Reads = "confirmed"
 
 
 class RecoveryPoint(Message, frozen=True):
