@@ -13,7 +13,7 @@ Neither side stores anything about a transfer, so a crash, a failover and a rest
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
@@ -30,6 +30,7 @@ from target.model.backup.protocol import (
     Begun,
     CommitRequest,
     PointRequest,
+    Provenance,
     RecoveryPoint,
     VaultAccess,
     VolumeShape,
@@ -87,13 +88,16 @@ class Upload:
     site: str
     every_seconds: int
     list_volumes: Callable[[], Mapping[str, VolumeShape]]
+    provenance: Provenance = field(default_factory=Provenance)
 
     async def run(self, now: float) -> RecoveryPoint:
         """Add a recovery point, and return it. ``now`` is a monotonic time. Raises UserError or VolumeError."""
         shapes = self.list_volumes()
         plans: list[_VolumePlan] = []
         tracked = {each.name: self._find_tracker(volume, now).base for volume, each in shapes.items()}
-        request = BeginRequest(self.name, self.site, self.every_seconds, tuple(shapes.values()), tracked)
+        request = BeginRequest(
+            self.name, self.site, self.every_seconds, tuple(shapes.values()), tracked, self.provenance
+        )
         begun = await self.vault.call(BEGIN, request)
 
         def on_snapshot_point() -> None:

@@ -6,7 +6,7 @@ Data is addressed in regions of 64 KiB. The last region of a volume is padded wi
 from itertools import pairwise
 from typing import Annotated, Protocol, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from storage_model.formats import Message, Unsigned
 from target.model.management.catalog import Mode, Reads
@@ -19,6 +19,8 @@ MAX_SCAN_REGIONS = 1 << 18
 MAX_VOLUME_BYTES = 1 << 46
 
 _Name: TypeAlias = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}\Z")]
+_BackupName: TypeAlias = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}(@[A-Za-z0-9_.-]{1,63})?\Z")]
+"""The name of a group. The vault stores the backups of all sources but its first as ``GROUP@SOURCE``."""
 _Id: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,32}\Z")]
 
 
@@ -37,10 +39,39 @@ class VolumeShape(Message, frozen=True):
     reads: Reads = "confirmed"
 
 
+class Sender(Message, frozen=True):
+    """The array that has sent a point and its peer, with their generation numbers (``storage_model.pair``)."""
+
+    identity: _Id = ""
+    generation: Unsigned = 0
+    peer_identity: _Id = ""
+    peer_generation: Unsigned = 0
+    is_mirrored: bool = False
+    """True if the peer received every write to the volumes."""
+
+
+class Provenance(Message, frozen=True):
+    """The source's statement of where the data of a transfer comes from. The vault stores it with the point."""
+
+    line: _Id = ""
+    """A random name that the points of one unbroken history share."""
+    number: Unsigned = 0
+    """The position in ``line``."""
+    continues: _Id = ""
+    """The ID of the previous point of ``line``, or "" for its first."""
+    wwids: Annotated[dict[_Name, _Id], Meta(max_length=1024)] = field(default_factory=dict)
+    """The data generation of each volume, by name."""
+    sender: Sender = Sender()
+    lacks: Annotated[tuple[_Name, ...], Meta(max_length=1024)] = ()
+    """The volumes of the group that the point does not have."""
+    is_manual: bool = False
+    """True for ``pairvol backup run``."""
+
+
 class RecoveryPoint(Message, frozen=True):
     """The volumes of the group or volume ``name`` at one instant, as sent by ``site``."""
 
-    name: _Name
+    name: _BackupName
     point: Annotated[str, Meta(pattern=r"\A[0-9T:.-]{1,32}\Z")]
     """The name of its snapshot at the vault, such as ``2026-12-26T03:00:00``."""
     id: _Id
@@ -53,6 +84,9 @@ class RecoveryPoint(Message, frozen=True):
     """The checksum of each volume, by name."""
     problem: str
     """The reason why it cannot be restored, or ""."""
+    provenance: Provenance = field(default_factory=Provenance)
+    every_seconds: Unsigned = 0
+    """The interval of the schedule that has sent it. Like ``provenance``, it is that of its ``BeginRequest``."""
 
 
 class Inventory(Message, frozen=True):
@@ -81,11 +115,12 @@ class ListRequest(Request, frozen=True):
 class BeginRequest(Request, frozen=True):
     """The start of a transfer. ``tracked`` has the ID of the point since which changes are known, by volume."""
 
-    name: _Name
+    name: _BackupName
     site: _Name
     every_seconds: Unsigned
     volumes: Annotated[tuple[VolumeShape, ...], Meta(min_length=1, max_length=1024)]
     tracked: dict[str, _Id]
+    provenance: Provenance = field(default_factory=Provenance)
 
     def validate(self) -> None:
         if len({each.name for each in self.volumes}) < len(self.volumes):
@@ -111,7 +146,7 @@ class Begun(Message, frozen=True):
 class PointRequest(Request, frozen=True):
     """A recovery point of ``name``, or its running transfer."""
 
-    name: _Name
+    name: _BackupName
     id: _Id
 
 

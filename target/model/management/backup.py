@@ -132,7 +132,7 @@ class ScheduleList(Message, frozen=True):
     schedules: tuple[ScheduleStatus, ...]
 
 
-class ListedPoint(RecoveryPoint, frozen=True):
+class ListedPoint(RecoveryPoint, frozen=True, kw_only=True):
     vault: str
     age_seconds: float
 
