@@ -24,6 +24,7 @@ from target.backup.images import SnapshotImage, VaultImage, VolumeImage
 from target.model.backup.protocol import (
     BEGIN,
     COMMIT,
+    LEASE,
     VERIFY,
     Base,
     BeginRequest,
@@ -154,9 +155,17 @@ class Upload:
 
 
 async def download(
-    vault: VaultAccess, point: RecoveryPoint, targets: Mapping[str, VolumeImage | SnapshotImage], copier: Copier
-) -> None:
-    """Make ``targets``, by volume name, equal to ``point``. Raises UserError if that is damaged, or VolumeError."""
+    vault: VaultAccess,
+    point: RecoveryPoint,
+    targets: Mapping[str, VolumeImage | SnapshotImage],
+    copier: Copier,
+    *,
+    accepts_damage: bool = False,
+) -> RecoveryPoint:
+    """Make ``targets``, by volume name, equal to ``point``. Raises VolumeError, or UserError if that is damaged.
+
+    With ``accepts_damage``, lost regions become zeros instead. The result is ``point``, with these in ``damaged``.
+    """
     copier.total_bytes = sum(each.size_bytes for each in targets.values())
     for volume, target in targets.items():
         source = VaultImage(vault, point.name, point.id, volume)
@@ -165,6 +174,19 @@ async def download(
             with suppress(UserError, VolumeError):
                 await vault.call(VERIFY, PointRequest(point.name, point.id))
             raise explain_damage(point, f"volume {volume} has a wrong checksum")
+    return point
+
+
+async def verify_point(vault: VaultAccess, point: RecoveryPoint, copier: Copier) -> RecoveryPoint:
+    """Have the vault read all data of ``point``, and return it with its current damage. ``copier`` has the progress."""
+    copier.total_bytes = sum(each.size_bytes for each in point.volumes)
+    for each in point.volumes:
+        image = VaultImage(vault, point.name, point.id, each.name)
+        checksum = await copier.compute_checksum(image, select_all(each.size_bytes))
+        if format_checksum(checksum) != point.checksums[each.name]:
+            await vault.call(VERIFY, PointRequest(point.name, point.id))
+            raise explain_damage(point, f"volume {each.name} has a wrong checksum")
+    return await vault.call(LEASE, PointRequest(point.name, point.id))
 
 
 def explain_damage(point: RecoveryPoint, problem: str) -> UserError:

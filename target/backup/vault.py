@@ -7,7 +7,7 @@ transfer cannot damage one. If a copy is impossible, the write fails, and the po
 
 import logging
 from asyncio import Lock, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, TypeAlias
 
@@ -113,7 +113,11 @@ class _Backup:
 
 
 class Vault:
-    """The ``VaultAccess`` at ``site``. ``clock`` returns the Unix time, and ``new_id`` random hex digits."""
+    """The ``VaultAccess`` at ``site``. ``clock`` returns the Unix time, and ``new_id`` random hex digits.
+
+    ``list_pins`` returns the name of a local volume that depends on a point, by the ID of that point. Such a point is
+    never deleted.
+    """
 
     def __init__(
         self,
@@ -123,7 +127,9 @@ class Vault:
         retention: Retention,
         clock: Callable[[], float],
         new_id: Callable[[], str],
+        list_pins: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
+        self._list_pins = list_pins
         self._site = site
         self._snapshots = snapshots
         self._storage = storage
@@ -142,6 +148,7 @@ class Vault:
             protocol.WRITE: self._write,
             protocol.COMMIT: self._commit,
             protocol.VERIFY: self._start_verification,
+            protocol.LEASE: self._lease,
         }
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
@@ -176,6 +183,13 @@ class Vault:
         transfer = self._backups[request.name].transfer if request.name in self._backups else None
         sending_site = transfer.request.site if transfer else None
         return Inventory(self._site, self._clock(), tuple(map(describe_point, found)), every_seconds, sending_site)
+
+    async def _lease(self, request: PointRequest) -> RecoveryPoint:
+        for point in self.list_points().get(request.name, []):
+            if point[0][1].id == request.id:
+                self._read.update({(origin.id, origin.volume): (record, self._clock()) for record, origin in point})
+                return describe_point(point)
+        raise _explain_missing(request)
 
     def _open(self, request: RegionsRequest | ScanRequest) -> Image:
         """Return one volume of a recovery point, or of the running transfer."""
@@ -233,6 +247,8 @@ class Vault:
         now = self._clock()
         self._read = {key: each for key, each in self._read.items() if abs(now - each[1]) < READ_LEASE_SECONDS}
         for point in select_expired(self.list_points().get(name, []), self.retention):
+            if point[0][1].id in self._list_pins():
+                continue
             if not any(record.export or (origin.id, origin.volume) in self._read for record, origin in point):
                 await self._snapshots.delete(point[0][0].number, wait=False)
 

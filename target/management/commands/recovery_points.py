@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from storage_model.errors import UserError
 from target.backup.copier import Copier
 from target.backup.images import SnapshotImage, VolumeImage
-from target.backup.transfer import download, explain_damage
+from target.backup.transfer import download, explain_damage, verify_point
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
@@ -13,6 +13,7 @@ from target.model.management.backup import (
     LATEST,
     PromoteRequest,
 )
+from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 
 _MAX_SUGGESTIONS = 3
@@ -30,18 +31,38 @@ async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoi
             f"{request.point[:40]!r} matches {len(found) or 'no'} recovery points of {request.name}",
             fix=f"give {LATEST}, or one from pairvol backup list {request.name}, such as {examples}",
         )
-    if found[0].problem:
+    if found[0].problem and not found[0].damaged:
         raise explain_damage(found[0], found[0].problem)
     return found[0]
 
 
 async def download_point(
     context: Context, vault: VaultAccess, point: RecoveryPoint, targets: Mapping[str, VolumeImage | SnapshotImage]
-) -> None:
+) -> RecoveryPoint:
+    """Like ``download``, with progress. ``--force`` accepts damage, so the command's result must have this result."""
+
     def describe_progress() -> Progress:
         return Progress(f"copying {describe_point(point)}", copier.done_bytes, copier.total_bytes)
 
-    await report_while(context, download(vault, point, targets, copier := Copier()), describe_progress)
+    copier = Copier()
+    work = download(vault, point, targets, copier, accepts_damage=context.is_forced)
+    return await report_while(context, work, describe_progress)
+
+
+async def verify_with_progress(context: Context, vault: VaultAccess, point: RecoveryPoint) -> RecoveryPoint:
+    """Have the vault read all data of ``point``, and return it with its current damage."""
+
+    def describe_progress() -> Progress:
+        return Progress(f"verifying {describe_point(point)}", copier.done_bytes, copier.total_bytes)
+
+    copier = Copier()
+    return await report_while(context, verify_point(vault, point, copier), describe_progress)
+
+
+def plan_damage(point: RecoveryPoint) -> Plan:
+    """Return the loss of a restore of ``point``, if that has known damage."""
+    text = f"zeros replace the damaged data of {describe_point(point)} ({point.problem})"
+    return Plan(losses=(Loss(LossKind.DATA, text),) if point.damaged else ())
 
 
 def describe_point(point: RecoveryPoint) -> str:

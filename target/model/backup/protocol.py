@@ -83,7 +83,9 @@ class RecoveryPoint(Message, frozen=True):
     checksums: dict[str, str]
     """The checksum of each volume, by name."""
     problem: str
-    """The reason why it cannot be restored, or ""."""
+    """The reason why it cannot be restored exactly, or ""."""
+    damaged: dict[str, tuple[tuple[Unsigned, Unsigned], ...]] = field(default_factory=dict)
+    """The offset and the length in bytes of each range that is known to be lost, by volume. The rest is intact."""
     provenance: Provenance = field(default_factory=Provenance)
     every_seconds: Unsigned = 0
     """The interval of the schedule that has sent it. Like ``provenance``, it is that of its ``BeginRequest``."""
@@ -186,6 +188,8 @@ READ = CommandSpec("read", RegionsRequest, bytes)
 WRITE = CommandSpec("write", WriteRequest, Done)
 COMMIT = CommandSpec("commit", CommitRequest, RecoveryPoint)
 VERIFY = CommandSpec("verify", PointRequest, Done)
+LEASE = CommandSpec("lease", PointRequest, RecoveryPoint)
+"""Keeps a point from expiring for five minutes, as each read does, and returns its current state."""
 
 
 class VaultAccess(Protocol):
