@@ -38,6 +38,7 @@ devices {
     path_checker tur
     failback immediate
     no_path_retry queue
+    recheck_wwid yes
   }
   device {
     vendor "PAIRVOL"
