@@ -218,7 +218,7 @@ class ServedPair:
         if hold is Hold.NONE or not is_affected or replica.is_rolled_back or (was_served and hold is Hold.STARTING):
             return None
         if hold.is_brief:
-            return Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait)
+            return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_OPERATION_IN_PROGRESS, wait=contact.started.wait)
         return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED)
 
     async def configure(self, config: PairConfig) -> None:

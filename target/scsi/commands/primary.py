@@ -19,7 +19,7 @@ def check_ready(lu: LogicalUnit) -> None:
     if lu.offline is not None:
         raise CheckCondition(SenseKey.NOT_READY, lu.offline.code)
     if lu.is_restoring:
-        raise CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY)
+        raise CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_NOT_READY_OPERATION_IN_PROGRESS)
     if not lu.is_loaded:
         raise CheckCondition(SenseKey.NOT_READY, AscAscq.MEDIUM_NOT_PRESENT)
     if not lu.is_started:

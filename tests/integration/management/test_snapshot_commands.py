@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 MIB = 1 << 20
 HOST = "iqn.2026-11.org.example:node1"
 OFFSETS = (0, 2 * MIB, 5 * MIB)
-NOT_READY = (2, 0x0401)
+NOT_READY = (2, 0x0407)
 
 
 @pytest.fixture
