@@ -4,7 +4,7 @@ import asyncio
 import logging
 import tempfile
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
 from target.state.metadata_store import METADATA_FILE, MetadataStore
-from target.state.reserve import fill_reserve
+from target.state.reserve import fill_reserve, lending_reserve
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
@@ -56,10 +56,10 @@ class Storage:
             if directory is not None:
                 opened.callback(directory.close)
             path = None if directory is None else directory.path / METADATA_FILE
-            metadata = opened.enter_context(MetadataStore(path, choose_serial(config), given=bool(config.serial)))
+            with nullcontext() if directory is None else lending_reserve(directory.path):
+                metadata = opened.enter_context(MetadataStore(path, choose_serial(config), given=bool(config.serial)))
             if directory is not None:
                 directory.record_config_file(config.source)
-                fill_reserve(directory.path, should_create=True)
             storage = cls(config, metadata, directory)
             opened.pop_all()
         return storage
@@ -123,4 +123,5 @@ class Storage:
         """Close the metadata, and unlock the state directory."""
         self.metadata.close()
         if self._directory is not None:
+            fill_reserve(self._directory.path)  # with the space of SQLite's log, before another program takes it
             self._directory.close()

@@ -34,7 +34,7 @@ from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.sanitize_state import MediumOperation
-from target.state.reserve import write_with_reserve
+from target.state.reserve import RESERVE_BYTES, fill_reserve, write_with_reserve
 
 Statement = TypeVar("Statement")
 
@@ -189,6 +189,8 @@ def check_state_format(state_dir: Path) -> None:
     path = state_dir.absolute() / METADATA_FILE
     with suppress(sqlite3.Error, OSError):  # MetadataStore reports these
         mode = "mode=ro" if path.with_suffix(".sqlite-wal").exists() else "immutable=1"  # neither creates a log
+        if path.with_suffix(".sqlite-shm").exists():  # SQLite would rebuild this index, and get SIGBUS on a full disk
+            mode += "&readonly_shm=1"
         if path.is_file():
             with closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as database:
                 _read_format(database, path)
@@ -319,6 +321,7 @@ class MetadataStore:
                     fix="give each array its own state directory",
                 )
         if path is not None:
+            fill_reserve(path.parent, RESERVE_BYTES // 2)  # first, because the log takes all space of a full disk
             self._reserve_space()
         self.serial: str = known[0]
         self.identity: str = known[1]
