@@ -31,6 +31,7 @@ from target.array.offline_volumes import OfflineCause
 from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
+from target.array.snapshots.sources import find_unfinished
 from target.array.volumes import ServedVolumes
 from target.configuration.volumes import RESTORING, VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
@@ -426,7 +427,7 @@ class HealthMonitor:
         pair = control.replica.identity.name if control else stored.pair_name if stored else ""
         mismatch = "" if control is None else control.pair.handshake.difference
         advertised = control and control.pair.handshake.peer_pair
-        restore = self._volumes.snapshots.find_unfinished_restore(name) if unit.is_restoring else None
+        restore = find_unfinished(self._volumes, name) if unit.is_restoring else None
         serial = self._volumes.config.serial
         has_catalog_problem = any(each.subject == name_volume(name) for each in self._remote.catalog_problems)
         is_won_by_claim = control is not None and control.replica.identity.is_won_by_claim
@@ -452,8 +453,8 @@ class HealthMonitor:
             else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
-            restore_command="" if restore is None else f"pairvol snapshot restore {restore.scope} {restore.name}",
-            can_continue_restore=restore is None or not restore.is_restore_failed,
+            restore_command="" if restore is None else f"pairvol {restore.command}",
+            can_continue_restore=restore is None or restore.can_continue,
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
             backup=config.backup or "",
             is_managed=config.is_managed,

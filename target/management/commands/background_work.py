@@ -36,8 +36,7 @@ def list_background_work(context: Context) -> Iterator[Work]:
     for control in () if array.peer is None else array.peer.controls.values():
         yield from _list_work_of_pair(control)
     for restore in array.restores.running.values():
-        record = restore.records[0]
-        command = f"snapshot restore {record.scope} {record.name}"
+        command = restore.subject.command
         yield Work(command, restore.progress, f"to give up the restore, run pairvol {command} --abort")
     for job in () if array.config.state_dir is None else context.scheduler.backups.values():
         if (status := job.status).total_bytes is not None:

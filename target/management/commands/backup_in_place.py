@@ -72,7 +72,9 @@ async def restore_in_place(
     (pairs := array.restores.find_pairs(names)).check_usable()
     await check_disks_respond(array, names)
     await context.present(
-        await plan_rollback(context, describe_point(point), dict.fromkeys(names, RestoreSize()), pairs)
+        await plan_rollback(
+            context, describe_point(point), dict.fromkeys(names, RestoreSize()), pairs, keeps_wwids=False
+        )
     )
     number = await _download_snapshot(context, vault, point, volumes, label)
     try:

@@ -65,9 +65,8 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
     )
 
 
-def list_abort_losses(array: Array, records: Sequence[SnapshotRecord]) -> tuple[Loss, ...]:
-    """Return the losses of giving up the restore of a snapshot."""
-    volumes = [each.volume for each in records]
+def list_abort_losses(array: Array, volumes: Sequence[str]) -> tuple[Loss, ...]:
+    """Return the losses of giving up the restore of ``volumes``."""
     peer = array.config.peer_site_name
     pairs = array.restores.find_pairs(volumes)
     paired = [each.replica.identity.volume_name for each in pairs.paired]
@@ -235,7 +234,7 @@ async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
         raise UserError(error.problem, fix=error.fix + (f" --site {request.site}" if request.site else "")) from None
     losses: tuple[Loss, ...] = ()
     if any(each.is_restore_failed for each in records):
-        losses = list_abort_losses(array, records)
+        losses = list_abort_losses(array, [each.volume for each in records])
     elif all(each.state is SnapshotState.VALID for each in records):
         losses = (Loss(LossKind.SNAPSHOTS, f"{label} is lost"),)
     await check_disks_respond(array, (each.volume for each in records))

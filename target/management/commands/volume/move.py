@@ -22,6 +22,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
+from target.array.snapshots.sources import find_unfinished
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.site_record import DefaultStore, Store
@@ -281,8 +282,8 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
             data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.thin else size_bytes
             space += await list_store_needs(array, path, data_bytes)
         losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
-    if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:
-        losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
+    if control is not None and (restore := find_unfinished(array.volumes, volume.name)) is not None:
+        losses += list_abort_losses(array, restore.volumes)
     if control is not None and not status.is_active_active:  # an active/active group moves to the peer as a whole
         group = [build_pair_status(each) for each in control.group.replicas.values()]
         losses += filter(None, [find_resync_tear([status], group, status.peer_name)])
