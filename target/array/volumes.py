@@ -55,6 +55,7 @@ from target.runtime.background_tasks import BackgroundTasks, RunningTasks, gathe
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.eviction import Eviction
 from target.snapshots.file_store import SideFileDirectory
 from target.state.metadata_store import ServedFile
 from target.volumes.file_system import count_allocated_bytes
@@ -110,9 +111,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             asyncio.sleep,
             on_changed=lambda: self.exports.update(),
             is_sanitizing=self._is_sanitizing,
-            free_space=lambda volume: self.exports.discard_overlays(volume),
+            free_space=self._free_snapshot_space,
         )
         self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)
+        self.eviction = Eviction(self.snapshots, time.monotonic, self.exports.shares_space)
         self._unexports = RunningTasks()  # at most one for each snapshot
         self._stamping = BackgroundTasks("volume stamps")
         self.copy_throttle = make_throttle(config.copy_rate)
@@ -625,6 +627,13 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     def _is_sanitizing(self, name: str) -> bool:
         running = self[name].unit.operation if name in self else None
         return running is not None and running.operation.is_sanitize
+
+    async def _free_snapshot_space(self, volume: str) -> bool:
+        """Free space for a copy to a side file of ``volume``. Return False if only invalidation is left."""
+        with suppress(VolumeError):
+            if await self.exports.discard_overlays(volume):
+                return True
+        return await self.eviction.free_space(volume)
 
     def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
         """Free the space of the temporary snapshots on a full file system. Blocks, in the failed write's thread.

@@ -56,7 +56,7 @@ class ArraySnapshots:
 
     ``on_changed`` is called after a record has changed, or a volume has been detached. ``is_sanitizing`` returns True
     for the name of a volume whose SANITIZE is running or has failed. ``free_space`` is awaited with the name of a
-    volume whose snapshots are about to become invalid for lack of space.
+    volume whose oldest snapshot is about to become invalid for lack of space, and returns True to prevent that.
 
     A snapshot of a group has one record per volume, and is identified by their common number. The operations raise
     ``UserError`` for an invalid request, and ``VolumeError`` if the storage fails.
@@ -70,7 +70,7 @@ class ArraySnapshots:
         *,
         on_changed: Callable[[], None] = lambda: None,
         is_sanitizing: Callable[[str], bool] = lambda volume: False,
-        free_space: Callable[[str], Awaitable[None]] | None = None,
+        free_space: Callable[[str], Awaitable[bool]] | None = None,
     ) -> None:
         self._catalog = catalog
         self._clock = clock

@@ -93,7 +93,8 @@ class SnapshotChain:
     """The ``VolumeSnapshots`` of the volume ``base``, which documents most of the methods.
 
     Every other writer of ``base`` must call :meth:`preserve` first, unless :meth:`is_preserved` is True.
-    ``free_space`` is awaited before a lack of space invalidates the snapshots. ``mark_damaged`` durably records
+    ``free_space`` is awaited if a copy lacks space. If it returns False, the oldest snapshot is invalidated. In both
+    cases the copy is then repeated. ``mark_damaged`` durably records
     the numbers of recovery points that have lost a region. ``on_low_space`` is called with the number of a TRANSFER
     snapshot whose copies approach the reserve.
     """
@@ -103,13 +104,15 @@ class SnapshotChain:
         name: str,
         base: Volume,
         store: SideFileStore,
-        free_space: Callable[[], Awaitable[None]] | None = None,
+        free_space: Callable[[], Awaitable[bool]] | None = None,
         mark_damaged: Callable[[list[int]], Awaitable[None]] | None = None,
         on_low_space: Callable[[int], None] = lambda number: None,
     ) -> None:
         self._mark_damaged = mark_damaged
         self._on_low_space = on_low_space
         self._free_space = free_space
+        self._space_lock = Lock()
+        self._space_rounds = 0  # how often space has been freed
         self._name = name
         self._base = base
         self._store = store
@@ -173,8 +176,27 @@ class SnapshotChain:
             self._start_copies(self._receiver, [region for region in needed if region not in self._copies])
             if self._expected is not None and self._restoring is None:
                 self._copy_ahead(self._receiver, self._expected, needed[-1])
-            for copy in dict.fromkeys(map(self._copies.__getitem__, needed)):
+            await self._wait_for_copies(self._receiver, needed)
+
+    async def _wait_for_copies(self, file: SideFile, regions: list[int]) -> None:
+        """Wait for the copies of ``regions`` to ``file``. If one has lacked space, free some for the next attempt.
+
+        The copy itself cannot do that, because the deletion of a snapshot waits for the copies.
+        """
+        rounds = self._space_rounds
+        try:
+            for copy in dict.fromkeys(map(self._copies.__getitem__, regions)):
                 await shield(copy)
+        except SpaceExhausted as error:
+            if self._restoring is not None or file.kind is SnapshotKind.RECOVERY_POINT:
+                raise  # the snapshots matter more than this write
+            async with self._space_lock:
+                if rounds != self._space_rounds:
+                    return
+                has_freed = self._free_space is not None and await self._free_space()
+                if not has_freed and self._files and not self._is_closed:
+                    self._drop(self._files[0], f"no space for its side file: {error}")
+                self._space_rounds += 1
 
     def expect_writes(self, regions: DirtyBitmap) -> None:
         self._expected = None if self._receiver is None else regions
@@ -207,32 +229,27 @@ class SnapshotChain:
             async with self._copy_slots:
                 if self._open_batch.get(file) is regions:
                     del self._open_batch[file]
-                await self._make_space(file, len(regions) * REGION_BYTES)
+                await self._check_space(file, len(regions) * REGION_BYTES)
                 await file.store(await self._read_base(file, regions))
+        except SpaceExhausted:
+            raise
         except (InTransition, InStandby, NotReady):
             raise  # the write would fail in the same way, and its host retries
         except VolumeError as error:
             if self._restoring is not None or file.kind is SnapshotKind.RECOVERY_POINT:
                 raise  # the snapshots matter more than this write
             if file in self._files:
-                cause = "no space for its side file" if isinstance(error, SpaceExhausted) else "a copy failed"
-                self._drop(file, f"{cause}: {error}")
+                self._drop(file, f"a copy failed: {error}")
         finally:
             for region in regions:
                 del self._copies[region]
 
-    async def _make_space(self, file: SideFile, length_bytes: int) -> None:
+    async def _check_space(self, file: SideFile, length_bytes: int) -> None:
         if file.kind is SnapshotKind.TRANSFER:
             with suppress(SpaceExhausted):
                 return await self._store.check_space(length_bytes, is_overlay=True)
             self._on_low_space(file.number)  # early, so that no write has to wait for a merge
-        try:
-            await self._store.check_space(length_bytes)
-        except SpaceExhausted:
-            if self._free_space is None:
-                raise
-            await self._free_space()
-            await self._store.check_space(length_bytes)
+        await self._store.check_space(length_bytes)
 
     async def _read_base(self, file: SideFile, regions: list[int]) -> dict[int, Buffer]:
         """Return the data of ``regions`` in ascending order. Scattered ones are read in parallel."""

@@ -58,6 +58,8 @@ MAX_RETRY_SECONDS = 15.0
 REFRESH_SECONDS = 60.0
 """How often the inactive site checks the results of the active one."""
 MAX_TRANSFERS_PER_VAULT = 4
+EVICTION_REPORT_SECONDS = 86400.0
+"""How long health reports that a snapshot was deleted for space, unless the schedule changes."""
 SCHEDULED_PREFIX = "auto-"
 
 ListSnapshots: TypeAlias = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
@@ -247,6 +249,15 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         super().__init__(array, tasks, name, schedule)
         self._status = replace(self._status, keep=schedule.keep)
         self._list_snapshots = list_snapshots
+        self._evicted_at = 0.0  # monotonic
+
+    def tick(self, members: Sequence[ServedVolume]) -> None:
+        if evicted := self._array.volumes.eviction.evicted.pop(self.name, None):
+            self._status = replace(self._status, evicted=evicted.name)
+            self._evicted_at = time.monotonic()
+        elif time.monotonic() > self._evicted_at + EVICTION_REPORT_SECONDS:
+            self._status = replace(self._status, evicted="")
+        super().tick(members)
 
     async def _work(self) -> None:
         array = self._array
@@ -291,7 +302,7 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
                 await snapshots.delete(records[0].number)
             elif is_valid:
                 times.append(records[0].created_at)
-        self._status = replace(self._status, newest_at=max((*times[:1], *peer_times), default=None))
+        self._status = replace(self._status, count=len(times), newest_at=max((*times[:1], *peer_times), default=None))
 
 
 class BackupJob(_Job[BackupSchedule]):

@@ -85,6 +85,7 @@ class Kind(StrEnum):
     LOW_SPACE = "low_space"
     SCHEDULE_FAILED = "schedule_failed"
     SCHEDULE_OVERDUE = "schedule_overdue"
+    SNAPSHOT_EVICTED = "snapshot_evicted"
     BACKUP_DAMAGED = "backup_damaged"
     BACKUP_MISSING = "backup_missing"
     SNAPSHOT_INVALID = "snapshot_invalid"

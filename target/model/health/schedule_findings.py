@@ -48,6 +48,7 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
             yield _report_failure(*failed)
         if _is_overdue(status, now) and not (may_run_unseen and status.kind is ScheduleKind.SNAPSHOT):
             yield _report_overdue(site, status, now)
+        yield from (_report_eviction(*each) for each in reports if each.status.evicted)
         if point := max(each.status.damaged_point for each in reports):
             text = f"recovery point {point} at {status.vault} is damaged"
             fix = Fix(f"To delete it, run at {status.vault}", f"pairvol snapshot delete {status.name} {point} --force")
@@ -93,6 +94,14 @@ def _report_failure(site: str, status: ScheduleStatus) -> Finding:
     elif status.kind is ScheduleKind.BACKUP:
         text = f"{site} could not continue the backups after a failover"
     return Finding(Kind.SCHEDULE_FAILED, status.name, text, status.problem, site=site, fixes=tuple(fixes))
+
+
+def _report_eviction(site: str, status: ScheduleStatus) -> Finding:
+    text = f"{site} has deleted scheduled snapshots early, because space ran out"
+    detail = f"the last was {status.evicted}; add space to keep {status.keep}"
+    command = f"pairvol snapshot schedule {status.name} --keep {max(1, status.count - 1)} --force"
+    fix = Fix("To keep only as many as fit", command)
+    return Finding(Kind.SNAPSHOT_EVICTED, status.name, text, detail, site=site, fixes=(fix,))
 
 
 def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:

@@ -97,7 +97,7 @@ def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
     if file_system.snapshot_volumes and file_system.free_bytes < 2 * reserve_bytes:
         in_vault = {name for each in site.snapshots if each.is_recovery_point for name in each.volumes}
         risks = {
-            "the vault will refuse transfers" if name in in_vault else "snapshots will become invalid"
+            "the vault will refuse transfers" if name in in_vault else "the oldest snapshots will be lost"
             for name in file_system.snapshot_volumes
         }
         return f"{' and '.join(sorted(risks))} below {format_bytes(reserve_bytes)}"

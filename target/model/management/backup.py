@@ -49,6 +49,10 @@ class ScheduleStatus(Message, frozen=True):
     """The size of the regions that the running transfer compares, or None between transfers."""
     has_volumes: bool = True
     """False if this site has no volume or group ``name``, not even an offline one."""
+    evicted: str = ""
+    """The scheduled snapshot that was recently deleted for space."""
+    count: int = 0
+    """The number of valid snapshots of the schedule at this site."""
     damaged_point: str = ""
     """The newest recovery point that the vault has reported to this source as damaged."""
 

@@ -26,6 +26,7 @@ def make_array(source: Bench) -> MagicMock:
     volume.unit = MagicMock(volume=source.volume, is_restoring=False, offline=None)
     volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamp=AsyncMock())
     volumes.__getitem__.return_value = volumes.get.return_value = volume
+    volumes.eviction.evicted = {}
     volumes.__contains__.return_value = True
     volumes.groups.select.return_value = [MagicMock(volume="v")]
     return MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None, config=MagicMock(peer_site_name="berlin"))
