@@ -19,7 +19,6 @@ from storage_model.volume import SpaceExhausted
 from target.backup.copier import Copier, format_checksum, select_all
 from target.backup.images import Image, SnapshotImage, VolumeImage
 from target.model.backup import protocol
-from target.model.backup.periods import Retention, select_retained
 from target.model.backup.protocol import (
     Base,
     BeginRequest,
@@ -35,6 +34,7 @@ from target.model.backup.protocol import (
     VolumeShape,
     WriteRequest,
 )
+from target.model.backup.retention import Retention
 from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.runtime.background_tasks import BackgroundTasks, RunningTasks
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -414,9 +414,9 @@ def describe_point(point: StoredPoint) -> RecoveryPoint:
 
 def select_expired(points: Sequence[StoredPoint], retention: Retention) -> list[StoredPoint]:
     """Return the points of one backup that ``retention`` does not keep. A damaged one displaces no intact one."""
-    times = [(index, point[0][1].started_at) for index, point in enumerate(points)]
-    intact = [each for each, point in zip(times, points, strict=True) if not describe_point(point).problem]
-    retained = select_retained(times, retention) | select_retained(intact, retention)
+    times = [point[0][1].started_at for point in points]
+    intact = [index for index, point in enumerate(points) if not describe_point(point).problem]
+    retained = {*retention.select(times), *(intact[each] for each in retention.select([times[at] for at in intact]))}
     return [point for index, point in enumerate(points) if index not in retained]
 
 

@@ -10,6 +10,7 @@ from target.backup.images import VolumeImage
 from target.backup.transfer import Upload, download
 from target.backup.vault import Vault
 from target.model.backup.protocol import RecoveryPoint, VolumeShape
+from target.model.backup.retention import Retention
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.snapshot_volume import SnapshotVolume
 from tests.support.fake_disk import FakeDisk
@@ -30,7 +31,9 @@ class VaultBench:
         await asyncio.gather(self.source.start(), self.target.start())
         await self.source.volume.write(0, block(1))
         self.clock = time.time
-        self.vault = Vault("oslo", self.target.snapshots, self, {1: 100}, lambda: self.clock(), lambda: next(ids))
+        self.vault = Vault(
+            "oslo", self.target.snapshots, self, Retention(seconds=100), lambda: self.clock(), lambda: next(ids)
+        )
         return self
 
     async def provide(self, name: str, shape: VolumeShape) -> str:

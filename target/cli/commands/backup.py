@@ -9,9 +9,9 @@ from dataclasses import replace
 from storage_model.options.sizes import format_bytes
 from target.cli.array_view import format_table
 from target.cli.client import array_command
-from target.cli.commands.snapshot import NAME_HELP, add_notes, format_restored_volumes
+from target.cli.commands.snapshot import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.cli.connection import SiteRule
-from target.model.backup.periods import format_age, format_interval
+from target.model.backup.periods import format_age, format_timing
 from target.model.backup.protocol import RecoveryPoint
 from target.model.management.backup import (
     BACKUP_ADD,
@@ -35,7 +35,7 @@ The first transfer starts at once, and sends all data. Later ones send only the 
 setting.
 
 example:
-  oslo$   pairvol init oslo --address 198.51.100.7 --vault --keep 48h,30d,12w
+  oslo$   pairvol init oslo --address 198.51.100.7 --vault
   berlin$ pairvol backup add shop TOKEN --every 5min"""
 
 _RESTORE_EPILOG = """\
@@ -74,6 +74,7 @@ def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
     text = "the vault's token, or - to read it from standard input"
     parser.add_argument("token", nargs="?", type=_read_token, metavar="TOKEN", help=text)
     parser.add_argument("--every", metavar="INTERVAL", help=f"such as 5min, 1h or 1d (default: {DEFAULT_INTERVAL})")
+    parser.add_argument("--at", metavar="TIME", help=AT_HELP)
     parser.add_argument("--rate", metavar="SIZE", help="bytes per second, such as 20M (default: unlimited)")
 
 
@@ -97,14 +98,14 @@ def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_vault_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--keep", metavar="RETENTION", help="the periods that keep a point, such as 48h,30d,12w")
+    parser.add_argument("--keep", metavar="RETENTION", help=KEEP_HELP)
     parser.add_argument("--rotate", action="store_true", help="revoke the token, and print a new one")
 
 
 def _format_schedule(result: ScheduleResult) -> str:
     if (status := result.schedule) is None:
         return add_notes(result, f"the backups of {result.name} have ended; the vault keeps the recovery points")
-    text = f"{result.name} is backed up to {status.vault} every {format_interval(status.every_seconds)}"
+    text = f"{result.name} is backed up to {status.vault} {format_timing(status.every_seconds, status.at_seconds)}"
     return add_notes(result, f"{text}; pairvol backup list {result.name} shows the progress")
 
 

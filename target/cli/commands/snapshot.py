@@ -181,14 +181,19 @@ _SCHEDULE_EPILOG = """\
 The primary site takes the snapshots, also after a failover, and the schedule deletes only its own. Without options, the
 command lists the schedules.
 
-example:
-  pairvol snapshot schedule shop --every 1h --keep 24"""
+examples:
+  pairvol snapshot schedule shop --every 1h --keep 24
+  pairvol snapshot schedule shop --every 1h --keep 24,7d,4w
+  pairvol snapshot schedule shop --at 02:30 --keep 7"""
+AT_HELP = "a time of day in UTC, such as 02:30; a new schedule then defaults to --every 1d"
+KEEP_HELP = "the last N, all:AGE, and periods that keep one each, such as 24 or 12,all:1d,30d"
 
 
 def _add_schedule_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", metavar="NAME", help=NAME_HELP)
     parser.add_argument("--every", metavar="INTERVAL", help="such as 15min, 1h or 1d")
-    parser.add_argument("--keep", type=int, metavar="N", help="the number of snapshots to keep, such as 24")
+    parser.add_argument("--at", metavar="TIME", help=AT_HELP)
+    parser.add_argument("--keep", metavar="RETENTION", help=KEEP_HELP)
     parser.add_argument("--off", action="store_true", help="end the schedule, and keep its snapshots")
 
 
@@ -201,7 +206,7 @@ def _choose_schedule_call(args: argparse.Namespace) -> Call[Any, Any]:
         state = result.schedule.describe() if result.schedule else "the schedule has ended, and its snapshots stay"
         return add_notes(result, f"{result.name}: {state}")
 
-    if args.every is None and args.keep is None and not args.off:
+    if (args.every, args.at, args.keep) == (None, None, None) and not args.off:
         return Call(SNAPSHOT_SCHEDULES, format_schedules)
     if args.name is None:
         raise UserError("NAME is missing", fix="give a volume or a group, as in pairvol snapshot schedule shop")

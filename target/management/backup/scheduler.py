@@ -6,6 +6,7 @@ periods and a jump of the clock in either direction therefore cause exactly one 
 """
 
 import asyncio
+import heapq
 import logging
 import time
 from abc import ABC, abstractmethod
@@ -41,7 +42,6 @@ from target.model.management.catalog import (
     SCHEDULE,
     BackupSchedule,
     Mode,
-    Schedule,
     SnapshotSchedule,
     name_entry,
 )
@@ -66,7 +66,7 @@ ListSnapshots: TypeAlias = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
 """A function that returns the snapshots of a volume or group at both sites, as far as they are reachable."""
 VaultPosition: TypeAlias = tuple[str, str]
 """The state of a backup at its vault: the site that has sent last, and the ID of the newest point."""
-_ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
+_ScheduleT = TypeVar("_ScheduleT", bound=SnapshotSchedule | BackupSchedule)
 _JobT = TypeVar("_JobT", bound="_Job[Any]")
 
 
@@ -154,7 +154,9 @@ class _Job(ABC, Generic[_ScheduleT]):
         self._tasks = tasks
         self.name = name
         self.schedule = schedule
-        self._status = ScheduleStatus(self.kind, name, schedule.every_seconds, time.time(), is_active=False)
+        self._status = ScheduleStatus(
+            self.kind, name, schedule.every_seconds, time.time(), is_active=False, at_seconds=schedule.at_seconds
+        )
         self._attempt: asyncio.Task[None] | None = None
         self._error: UserError | None = None
         self._done_period: int | None = None
@@ -201,7 +203,7 @@ class _Job(ABC, Generic[_ScheduleT]):
         return is_primary and not may_be_stale and members[0].unit.offline is None
 
     def _find_period(self, unix_time: float) -> int:
-        return find_period(unix_time, self.schedule.every_seconds)
+        return find_period(unix_time - self.schedule.at_seconds, self.schedule.every_seconds)
 
     def _is_due(self) -> bool:
         newest_at = self._status.newest_at
@@ -247,7 +249,7 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         self, array: Array, tasks: RunningTasks, name: str, schedule: SnapshotSchedule, list_snapshots: ListSnapshots
     ) -> None:
         super().__init__(array, tasks, name, schedule)
-        self._status = replace(self._status, keep=schedule.keep)
+        self._status = replace(self._status, keep=schedule.keep.argument)
         self._list_snapshots = list_snapshots
         self._evicted_at = 0.0  # monotonic
 
@@ -286,23 +288,23 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         return [each.created_at for each in listed if (each.site, each.name, each.kind, each.state) == wanted]
 
     async def _expire(self, peer_times: Sequence[float]) -> None:
-        """Delete each snapshot of the schedule that has ``keep`` valid successors, unless it is in use.
+        """Delete the snapshots that the retention does not keep, and invalid ones that have a valid successor.
 
-        Nothing is deleted while a conflict concerns the schedule, or after the schedule has changed.
+        A snapshot in use is held. So are all while a conflict concerns the schedule, or after the schedule has changed.
         """
         snapshots = self._array.snapshots
-        times: list[float] = []
-        for records in reversed(snapshots.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])):
-            successors = len(times) + sum(each > records[0].created_at for each in peer_times)
-            is_valid = all(each.is_usable for each in records)
-            is_in_use = records[0].number in self._array.restores.running or any(
-                each.restore or each.export for each in records
-            )
-            if successors >= (self.schedule.keep if is_valid else 1) and not is_in_use and self._may_delete:
-                await snapshots.delete(records[0].number)
-            elif is_valid:
-                times.append(records[0].created_at)
-        self._status = replace(self._status, count=len(times), newest_at=max((*times[:1], *peer_times), default=None))
+        listed = snapshots.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
+        own = [(each[0].created_at, each[0].number) for each in listed if all(part.is_usable for part in each)]
+        valid = list(heapq.merge(own, [(each, 0) for each in sorted(peer_times)]))
+        kept = {valid[index][1] for index in self.schedule.keep.select([each for each, _ in valid])}
+        newest_at = valid[-1][0] if valid else None
+        self._status = replace(self._status, count=len(kept - {0}), newest_at=newest_at)
+        for records in listed:
+            number = records[0].number
+            has_successor = any(other > number or (not other and at > records[0].created_at) for at, other in valid)
+            is_in_use = number in self._array.restores.running or any(each.restore or each.export for each in records)
+            if number not in kept and has_successor and not is_in_use and self._may_delete:
+                await snapshots.delete(number)
 
 
 class BackupJob(_Job[BackupSchedule]):

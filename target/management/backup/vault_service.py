@@ -22,8 +22,8 @@ from target.configuration.volumes import MAX_VOLUMES, Pending, check_name
 from target.management.backup.transport import VaultServer
 from target.management.reconcile.site_volume import SiteVolume
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
-from target.model.backup.periods import parse_retention
 from target.model.backup.protocol import VolumeShape
+from target.model.backup.retention import parse_retention
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 from target.model.management.catalog import VolumeSettings
 from target.network.key_pair import KeyPair

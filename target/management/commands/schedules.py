@@ -23,8 +23,9 @@ from target.management.commands.catalog_change import CatalogChange, changing_ca
 from target.management.commands.snapshots import list_snapshots, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles, step
-from target.model.backup.periods import format_interval, parse_interval, parse_retention
+from target.model.backup.periods import DAY_SECONDS, format_timing, parse_interval, parse_time_of_day
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from target.model.backup.retention import parse_retention
 from target.model.management.backup import (
     BACKUP_ADD,
     BACKUP_LIST,
@@ -72,8 +73,8 @@ async def schedule_snapshots(context: Context, request: ScheduleRequest) -> Sche
     entry = name_entry(SCHEDULE, name)
     async with changing_catalog(context, needs_peer=False) as change:
         if request.off:
-            if request.every is not None or request.keep is not None:
-                raise UserError("--off takes neither --every nor --keep", fix="omit them")
+            if (request.every, request.at, request.keep) != (None, None, None):
+                raise UserError("--off takes none of --every, --at and --keep", fix="omit them")
             await context.present(_plan_schedule_end(context, name, change.catalog))
         else:
             old = change.catalog.schedules.get(name)
@@ -103,14 +104,33 @@ def _plan_schedule_end(context: Context, name: str, catalog: Catalog) -> Plan:
     return Plan()
 
 
+def _parse_timing(
+    request: ScheduleRequest | BackupAddRequest, old: SnapshotSchedule | BackupSchedule | None
+) -> tuple[int, int]:
+    """Return the interval, or 0 if it is missing, and the time of day. Both are in seconds."""
+    every_seconds = old.every_seconds if old else 0
+    at_seconds = old.at_seconds if old else 0
+    if request.at is not None:
+        at_seconds = parse_time_of_day(request.at, "--at")
+        every_seconds = every_seconds or DAY_SECONDS
+    if request.every is not None:
+        every_seconds = parse_interval(request.every, "--every")
+    return every_seconds, at_seconds
+
+
 def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSchedule | None) -> SnapshotSchedule:
-    keep = (old.keep if old else None) if request.keep is None else request.keep
-    every = (format_interval(old.every_seconds) if old else None) if request.every is None else request.every
-    if every is None or keep is None:
+    every_seconds, at_seconds = _parse_timing(request, old)
+    if str(request.keep) == "0":
+        raise UserError("--keep 0 keeps no snapshot", fix="to end the schedule, use --off")
+    keep = (old.keep if old else None) if request.keep is None else parse_retention(str(request.keep), "--keep")
+    if not every_seconds or keep is None:
         raise UserError("a new schedule needs --every and --keep", fix="add both, such as --every 1h --keep 24")
-    if not 1 <= keep <= MAX_RETAINED_SNAPSHOTS:
-        raise UserError(f"--keep {keep} must be 1 to {MAX_RETAINED_SNAPSHOTS}", fix="to end the schedule, use --off")
-    return SnapshotSchedule(context.array.config.serial, parse_interval(every, "--every"), keep)
+    if (count := keep.count_most(every_seconds)) > MAX_RETAINED_SNAPSHOTS:
+        raise UserError(
+            f"--keep {keep} keeps {count} snapshots at this interval, and the limit is {MAX_RETAINED_SNAPSHOTS}",
+            fix="shorten all:AGE, or raise --every",
+        )
+    return SnapshotSchedule(context.array.config.serial, every_seconds, keep, at_seconds)
 
 
 async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old: SnapshotSchedule | None) -> Plan:
@@ -118,17 +138,20 @@ async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old
     if new == old and not is_held:
         return Plan()
     listed = await list_snapshots.function(context, SnapshotListRequest(name))
-    count = sum((each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value) for each in listed.snapshots)
-    loss = Loss(LossKind.SNAPSHOTS, f"all but the newest {new.keep} scheduled snapshots of {name} are deleted")
-    is_reduced = bool(old and new.keep < old.keep and (count > new.keep or listed.notes))
-    is_reduced |= (old is None or is_held) and count > new.keep
+    scheduled = (each for each in listed.snapshots if (each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value))
+    times = sorted(each.created_at for each in scheduled)
+    kept_now = range(len(times)) if old is None or is_held else old.keep.select(times)
     is_replicated = any(each.pair for each in context.array.volumes.groups.select(name))
-    if old is None and is_replicated and listed.notes and not is_reduced:  # the peer's snapshots cannot be counted
-        text = f"any snapshots that an earlier schedule has left at {context.array.config.peer_site_name} expire"
-        loss = Loss(LossKind.SNAPSHOTS, text)
-        is_reduced = True
-    action = f"take a snapshot of {name} every {format_interval(new.every_seconds)}, and keep {new.keep}"
-    return Plan((action,), (loss,) if is_reduced else ())
+    losses = []
+    if set(kept_now).difference(kept := new.keep.select(times)):
+        losses.append(f"all but {len(kept)} of the {len(times)} scheduled snapshots of {name} are deleted")
+    elif old is None and is_replicated and listed.notes:  # the peer's snapshots cannot be counted
+        peer = context.array.config.peer_site_name
+        losses.append(f"any snapshots that an earlier schedule has left at {peer} expire")
+    if old and (coverage := old.keep.describe_lost_coverage(old.every_seconds, new.keep, new.every_seconds)):
+        losses.append(f"the only schedule of {name} no longer keeps {coverage} (--keep takes several rules: 24,7d)")
+    action = f"take a snapshot of {name} {format_timing(new.every_seconds, new.at_seconds)}, and keep {new.keep}"
+    return Plan((action,), tuple(Loss(LossKind.SNAPSHOTS, text) for text in losses))
 
 
 def _check_can_schedule(
@@ -189,7 +212,7 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         if entry in change.catalog.overridden and entry in list_held(context.array.remote.conflicts):
             text = f"any recovery points of the other site's {name} expire as new ones arrive"
             losses.append(Loss(LossKind.SNAPSHOTS, text))
-        action = f"back up {volumes} to {backup.vault} every {format_interval(backup.every_seconds)}"
+        action = f"back up {volumes} to {backup.vault} {format_timing(backup.every_seconds, backup.at_seconds)}"
         old = change.catalog.backups.get(name)
         backup = _keep_site(context, name, backup, old)
         is_unchanged = backup == old and entry not in change.catalog.overridden
@@ -206,13 +229,15 @@ def _is_own_vault(context: Context, token: str) -> bool:
 def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedule | None) -> BackupSchedule:
     if old is None and request.token is None:
         raise UserError("the vault's token is missing", fix="add it after NAME; pairvol backup vault prints it there")
+    every_seconds, at_seconds = _parse_timing(request, old)
     old = old or BackupSchedule("", parse_interval(DEFAULT_INTERVAL, "--every"), "", "")
     return BackupSchedule(
         context.array.config.serial,
-        old.every_seconds if request.every is None else parse_interval(request.every, "--every"),
+        every_seconds or old.every_seconds,
         old.vault,
         old.token if request.token is None else VaultToken.decode(request.token).encode(),
         old.bytes_per_second if request.rate is None else parse_copy_rate(request.rate, "--rate"),
+        at_seconds,
     )
 
 

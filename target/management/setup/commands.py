@@ -31,7 +31,7 @@ from target.management.setup.site_directory import (
 )
 from target.management.setup.vault_settings import load_settings, set_up_vault
 from target.model.api import JsonObject
-from target.model.backup.periods import parse_retention
+from target.model.backup.retention import parse_retention
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.witness import WitnessSettings
 from target.replication.link.tls import generate_certificate

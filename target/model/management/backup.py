@@ -4,7 +4,7 @@ from enum import StrEnum
 
 from storage_model.formats import Message
 from storage_model.options.sizes import format_bytes
-from target.model.backup.periods import format_interval
+from target.model.backup.periods import format_timing
 from target.model.backup.protocol import RecoveryPoint
 from target.model.management.command import CommandSpec, Request
 from target.model.management.snapshot import RestoreResult
@@ -37,7 +37,9 @@ class ScheduleStatus(Message, frozen=True):
     """The time at which the array began to follow the schedule."""
     is_active: bool = True
     """False if the other site runs the schedule, or neither can."""
-    keep: int = 0
+    at_seconds: int = 0
+    """The time after midnight UTC at which one of its periods starts."""
+    keep: int | str = 0
     vault: str = ""
     newest_at: float | None = None
     """The time of the data in the newest usable snapshot or recovery point, if one is known."""
@@ -64,7 +66,7 @@ class ScheduleStatus(Message, frozen=True):
 
     def describe_settings(self) -> str:
         """Return a phrase such as ``a backup every 5min to oslo``."""
-        every = f"every {format_interval(self.every_seconds)}"
+        every = format_timing(self.every_seconds, self.at_seconds)
         settings = {
             ScheduleKind.SNAPSHOT: f"a snapshot {every}, keeping {self.keep}",
             ScheduleKind.BACKUP: f"a backup {every} to {self.vault}",
@@ -82,8 +84,11 @@ class ScheduleStatus(Message, frozen=True):
 class ScheduleRequest(Request, frozen=True):
     name: str
     every: str | None = None
-    keep: int | None = None
+    keep: int | str | None = None
+    """The number of snapshots to keep, or rules such as ``24,7d``."""
     off: bool = False
+    at: str | None = None
+    """A time of day in UTC, such as ``02:30``."""
 
 
 class BackupRequest(Request, frozen=True):
@@ -96,6 +101,7 @@ class BackupAddRequest(BackupRequest, frozen=True):
     token: str | None = None
     every: str | None = None
     rate: str | None = None
+    at: str | None = None
 
 
 class BackupListRequest(Request, frozen=True):

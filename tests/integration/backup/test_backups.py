@@ -230,7 +230,7 @@ async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(in
     assert (await paris.cli("snapshot", "schedule", "shop", "--every", "1s", "--keep", "2")).status == 0
     await wait_until(lambda: has_rotated("berlin"), within=SECONDS, what="snapshots at berlin")
     assert {site for site, _ in seen} == {"berlin"}
-    with pytest.raises(UserError, match="all but the newest 1 scheduled snapshots of shop are deleted"):
+    with pytest.raises(UserError, match=r"all but 1 of the . scheduled snapshots of shop are deleted"):
         await paris.manage("snapshot schedule", name="shop", keep=1)
 
     await berlin.kill()

@@ -243,7 +243,7 @@ async def overridden_schedule_deletes_no_snapshot_until_it_is_confirmed(world: W
         await world.must("snapshot schedule log --every 3s --keep 2 --force", "paris")
     assert await _count_snapshots(world, "log") > 2
     (command,) = await _expect_finding(world, "overridden", "--every 1d")
-    await _expect_refusal(world, command.removeprefix("pairvol "), "all but the newest 2 scheduled snapshots")
+    await _expect_refusal(world, command.removeprefix("pairvol "), "all but 2 of the")
     await _follow(world, f"{command} --force")
     await _expect_healthy(world)
     assert await _count_snapshots(world, "log") <= 3  # one more exists from its creation to the next expiry

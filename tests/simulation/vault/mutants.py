@@ -8,6 +8,7 @@ from storage_model.snapshot import SnapshotKind
 from target.backup import transfer, vault
 from target.backup.images import VolumeImage
 from target.backup.vault import Vault
+from target.model.backup.retention import Retention
 from target.snapshots import array_snapshots
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.chain import SnapshotChain
@@ -61,7 +62,7 @@ def _older_snapshot_ignored(original: Method) -> Method:
 
 
 def _newest_retained(original: Method) -> Method:
-    return lambda points, retention: {number for number, _ in points[-sum(retention.values()) :]}
+    return lambda self, *arguments: original(Retention(self.count_most(1)), *arguments)
 
 
 BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
@@ -74,6 +75,6 @@ BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "point-not-flushed": ((array_snapshots, "_flush_in_turn", _flushed_only_at_sources),),
     "full-vault-drops-points": ((SideFile, "__init__", _as_user_snapshot),),
     "download-changes-older-snapshot": ((SnapshotChain, "overwrite", _older_snapshot_ignored),),
-    "later-point-displaces": ((vault, "select_retained", _newest_retained),),
+    "later-point-displaces": ((Retention, "select", _newest_retained),),
     "transfer-snapshot-kept": ((ArraySnapshots, "discard", _omitted),),
 }

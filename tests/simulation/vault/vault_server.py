@@ -13,6 +13,7 @@ from target.backup.images import SnapshotImage
 from target.backup.vault import StoredPoint, Vault, describe_point
 from target.model.backup.periods import find_period
 from target.model.backup.protocol import BeginRequest, Begun, RecoveryPoint, RegionsRequest, VolumeShape, WriteRequest
+from target.model.backup.retention import Retention
 from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.snapshots.interfaces import SnapshotLost
 from tests.simulation.sites import Environment
@@ -21,7 +22,7 @@ from tests.support.snapshot_storage import FakeSideFiles
 
 _CLOCK_RATE = 1000
 """The vault's clock runs this much faster than the virtual time, so that periods and read leases end during a run."""
-_RETENTION = {300: 2, 1500: 2}
+_RETENTION = {60: 3, 3600: 2}
 _TIMEOUT_SECONDS = 0.3
 
 
@@ -43,7 +44,7 @@ class VaultServer(Server):
             self.name,
             self.snapshots,
             self,
-            _RETENTION,
+            Retention(minutes=_RETENTION[60], hours=_RETENTION[3600]),
             lambda: _CLOCK_RATE * self._loop.now(),
             lambda: self.random.randbytes(4).hex(),
         )

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 
@@ -9,6 +10,7 @@ import pytest
 
 from target.management.backup import scheduler
 from target.management.backup.scheduler import MAX_RETRY_SECONDS, Scheduler
+from target.model.backup.retention import Retention
 from target.model.management.catalog import BackupSchedule, SnapshotSchedule
 from tests.support.snapshot_storage import Bench
 from tests.support.vault_bench import VaultBench
@@ -40,9 +42,9 @@ class Site:
         self.offset = _START
         self.results = bench.target if kind == "backup" else bench.source
         self._catalog = MagicMock()
-        self._catalog.version.catalog = SimpleNamespace(
+        self.catalog = self._catalog.version.catalog = SimpleNamespace(
             backups={"v": BackupSchedule("1", EVERY, "oslo", "")} if kind == "backup" else {},
-            schedules={"v": SnapshotSchedule("1", EVERY, 2)} if kind == "snapshot" else {},
+            schedules={"v": SnapshotSchedule("1", EVERY, Retention(2))} if kind == "snapshot" else {},
         )
 
     def time(self) -> float:
@@ -83,6 +85,13 @@ async def site(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 async def test_schedule_runs_at_the_start_of_each_period(site: Site) -> None:
     assert [await site.count_runs(each) for each in (EVERY // 2 - 6, 2, 3 * EVERY)] == [0, 1, 3]
+
+
+async def test_schedule_with_a_time_of_day_runs_at_that_time(site: Site) -> None:
+    for schedules in (site.catalog.backups, site.catalog.schedules):
+        schedules |= {name: replace(each, every_seconds=86400, at_seconds=9 * 3600) for name, each in schedules.items()}
+    await asyncio.sleep(5)
+    assert [await site.count_runs(each) for each in (9 * 3600 - site.time() % 86400 - 2, 4, 600)] == [0, 1, 0]
 
 
 @pytest.mark.parametrize("periods", [-100_000, -1, 1, 100_000])
