@@ -90,7 +90,7 @@ async def test_schedule_runs_at_the_start_of_each_period(site: Site) -> None:
 async def test_schedule_with_a_time_of_day_runs_at_that_time(site: Site) -> None:
     for schedules in (site.catalog.backups, site.catalog.schedules):
         schedules |= {name: replace(each, every_seconds=86400, at_seconds=9 * 3600) for name, each in schedules.items()}
-    await asyncio.sleep(5)
+    await site.count_runs(5)
     assert [await site.count_runs(each) for each in (9 * 3600 - site.time() % 86400 - 2, 4, 600)] == [0, 1, 0]
 
 
