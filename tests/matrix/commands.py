@@ -255,8 +255,11 @@ async def _is_mapped_to_new_host(installation: Installation, site: ManagedSite) 
 
 
 async def _serves_as_p_vol(installation: Installation, site: ManagedSite) -> bool:
-    path = await installation.db.host.find_path(site, installation.db.lun)
-    return path is not None and path.is_active and await _has_pair("P-VOL")(installation, site)
+    if site.site != installation.hung_disk_site:  # a host's probe would hang there, whatever the role is
+        path = await installation.db.host.find_path(site, installation.db.lun)
+        if path is None or not path.is_active:
+            return False
+    return await _has_pair("P-VOL")(installation, site)
 
 
 async def _has_primary_at_paris(installation: Installation, site: ManagedSite) -> bool:

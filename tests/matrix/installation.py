@@ -122,6 +122,8 @@ class Installation:
         """The recovery points whose data is known, oldest first."""
         self.good_site = "berlin"
         """The site that has acknowledged the latest write to ``db``, and whose data the operator keeps."""
+        self.hung_disk_site = ""
+        """The site whose disk does not respond at present."""
         self.lost_disk_site = ""
         """The site whose disk will not return."""
         self.is_store_accepted = False

@@ -291,11 +291,13 @@ class StoreHung(State):
 
     async def enter(self) -> None:
         self._server.send_signal(signal.SIGSTOP)
+        self.installation.hung_disk_site = "berlin"
         self.installation.cleanup.push_async_callback(self.repair)  # an array cannot exit while it is blocked
         await self.installation.write(self.installation.db, range(2, 3))
 
     async def repair(self) -> None:
         self._server.send_signal(signal.SIGCONT)
+        self.installation.hung_disk_site = ""
 
 
 class MovedAway(State):
