@@ -385,6 +385,7 @@ class HealthMonitor:
         facts = replace(facts, catalog_problems=self._remote.catalog_problems, conflicts=self._remote.conflicts)
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
         facts = replace(facts, release=Release(VERSION, VERSIONS), schedules=self._remote.schedules)
+        facts = replace(facts, vault=self._remote.vault)
         if peer is None:
             return facts
         at_peer = {} if peer_facts is None else {volume.pair: volume for volume in peer_facts.volumes}

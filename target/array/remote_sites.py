@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
-from target.model.health.facts import CatalogProblem, Conflict
+from target.model.health.facts import CatalogProblem, Conflict, VaultFacts
 from target.model.management.backup import ScheduleStatus
 from target.model.management.catalog import Catalog
 from target.model.management.groups import Groups
@@ -50,6 +50,8 @@ class RemoteSites:
         self._conflicts: tuple[Catalog, Groups, tuple[Conflict, ...]] | None = None
         self.schedules: tuple[ScheduleStatus, ...] = ()
         """The state of the scheduled snapshots and backups, at most a second old."""
+        self.vault: VaultFacts | None = None
+        """None unless the array is a vault."""
         self.has_connected = asyncio.Event()
         """Set whenever ``peer.rpc`` has opened. Its one waiter clears it."""
 

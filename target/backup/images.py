@@ -3,11 +3,12 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
+from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.digests import compute_digests
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import Buffer, Extent
 from target.model.backup.protocol import (
     HASH,
@@ -28,6 +29,8 @@ from target.volumes.scattered_reads import read_ranges
 
 _MIN_DATA_REGIONS = 16
 """The regions that a scan skips once it has found data, which limits its time on a fragmented file."""
+_HASHED_PER_TURN = 8
+"""The regions (512 KiB) that an image hashes in one iteration of the event loop, which also serves the hosts."""
 
 
 class Image(Protocol):
@@ -51,6 +54,7 @@ class Image(Protocol):
 @dataclass(frozen=True)
 class _LocalImage(ABC):
     size_bytes: int
+    _hashing: asyncio.Lock = field(default_factory=asyncio.Lock, init=False, compare=False)
 
     @abstractmethod
     async def _read(self, ranges: list[tuple[int, int]]) -> list[Buffer]: ...
@@ -74,7 +78,15 @@ class _LocalImage(ABC):
         return runs
 
     async def hash(self, regions: list[int]) -> dict[int, bytes]:
-        digests = compute_digests((await self._read_runs(regions)).items(), REGION_BYTES)
+        pieces = []
+        for start, data in (await self._read_runs(regions)).items():
+            offsets = range(0, len(data), REGION_BYTES)
+            pieces += [(start + each, memoryview(data)[each : each + REGION_BYTES]) for each in offsets]
+        digests: dict[int, bytes] = {}
+        async with self._hashing:
+            for first in range(0, len(pieces), _HASHED_PER_TURN):
+                digests |= compute_digests(pieces[first : first + _HASHED_PER_TURN], REGION_BYTES)
+                await asyncio.sleep(0)
         return {offset // REGION_BYTES: digest for offset, digest in digests.items()}
 
     async def read(self, regions: list[int]) -> bytes:
@@ -170,3 +182,21 @@ class VaultImage:
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
         await self.vault.call(WRITE, WriteRequest(self.name, self.id, self.volume, regions, data))
+
+
+@dataclass(frozen=True, slots=True)
+class SalvagedImage(VaultImage):
+    """A ``VaultImage`` whose damaged regions read as zeros. It adds them to ``lost``."""
+
+    lost: DirtyBitmap
+
+    async def read(self, regions: list[int]) -> bytes:
+        try:
+            return await VaultImage.read(self, regions)
+        except UserError as error:
+            if error.code is not ErrorCode.DAMAGED:
+                raise
+        if middle := len(regions) // 2:
+            return await self.read(regions[:middle]) + await self.read(regions[middle:])
+        self.lost.set_each(regions)
+        return bytes(REGION_BYTES)

@@ -2,7 +2,7 @@
 
 import copy
 from collections.abc import Awaitable, Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from enum import Enum, auto
 from functools import partial
 
@@ -156,6 +156,10 @@ async def _expect_other_store(installation: Installation, has_succeeded: bool) -
 async def _expect_point(installation: Installation, has_succeeded: bool) -> None:
     if has_succeeded:
         await expect_point(installation, installation.db)
+
+
+async def _expect_no_point(installation: Installation, is_done: bool) -> None:
+    installation.points[0] = replace(installation.points[0], may_be_lost=True)
 
 
 async def _expect_token(installation: Installation, has_succeeded: bool) -> None:
@@ -418,6 +422,10 @@ INVOCATIONS = [
         needed_in=(*_READABLE_VAULT, "peer-down", "store-hung", "store-missing", "host-dead"),
     ),
     _at_vault("backup-promote", "backup promote db {point}", _has_volume("db"), restored_as="db"),
+    _backup("backup-verify", "backup verify db", needed_in=_READABLE_VAULT),
+    _at_vault(
+        "backup-delete", "backup delete db {point}", expect=_expect_no_point, needed_in=("healthy", "vault-full")
+    ),
     _at_vault("backup-keep", "backup vault --keep 300s", _has_new_retention, needed_in=_READABLE_VAULT),
     _at_vault("backup-rotate", "backup vault --rotate", expect=_expect_token, follow_up="backup add db {token}"),
     Invocation(

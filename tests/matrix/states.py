@@ -526,7 +526,7 @@ class VaultDown(WithVault):
 
 
 class VaultFull(WithVault):
-    """The file system of the vault's state directory and volumes has no free block."""
+    """The file system of the vault's state directory has no free block."""
 
     name = "vault-full"
 

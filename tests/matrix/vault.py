@@ -9,7 +9,6 @@ from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from target.harness.waiting import wait_until
-from tests.matrix.checks import compare_export
 from tests.matrix.hosts import GOOD
 from tests.matrix.installation import Installation, Property, Snapshot, Volume
 from tests.support.backups import RARELY
@@ -72,10 +71,26 @@ async def check_points(installation: Installation) -> None:
         (written := copy.deepcopy(volume.contents)).allow_older()
         for row in await _list_points(installation, volume.name) if expected else ():
             point = expected.pop(row["point"], Snapshot(volume, row["point"], "oslo", written))
-            problem = row["problem"] or await compare_export(installation, installation.oslo, point, " --read-only")
+            problem = row["problem"] or await _compare_point(installation, point)
             installation.check(not problem, Property.BACKED_UP, f"recovery point {point.name}: {problem}")
         for point in expected.values():
             installation.check(point.may_be_lost, Property.BACKED_UP, f"recovery point {point.name} is gone")
+
+
+async def _compare_point(installation: Installation, point: Snapshot) -> str:
+    """Return the difference between the data of a recovery point and the expected one, or ""."""
+    oslo = installation.oslo
+    host = installation.backup_host
+    done = await installation.cli(oslo, f"backup promote {point.volume.name} {point.name} --as drill --json")
+    if done.status:
+        return f"its promotion is refused: {done.error}"
+    lun = done.json()["added"][0]["lun"]
+    await installation.must(oslo, f"host add {host.iqn} --volume drill --no-chap")
+    await host.find_path(oslo, lun)
+    labels = await host.read(oslo, lun)
+    await host.log_out()
+    await installation.must(oslo, "volume remove drill --erase --force")
+    return "it cannot be read" if labels is None else point.contents.describe_difference(labels)
 
 
 async def check_copy(installation: Installation, site: ManagedSite, name: str) -> None:

@@ -89,3 +89,11 @@ async def read_all(site: ManagedSite, *names: str) -> list[bytes]:
             chunks = [(at, min(_CHUNK_BYTES, size_bytes - at)) for at in range(0, size_bytes, _CHUNK_BYTES)]
             contents.append(b"".join([await execute(read_cdb(at // 512, n // 512), b"", n) for at, n in chunks]))
     return contents
+
+
+def flip_bit(state_dir: Path, data: bytes) -> None:
+    """Damage the start of ``data`` where the vault in ``state_dir`` stores it."""
+    (path,) = (each for each in state_dir.glob("vault/*/packs/*.data") if data in each.read_bytes())
+    with path.open("r+b") as file:
+        file.seek(file.read().index(data))
+        file.write(bytes([data[0] ^ 1]))

@@ -1,4 +1,4 @@
-"""The commands ``pairvol backup add``, ``run``, ``list``, ``restore``, ``promote``, ``remove`` and ``vault``. [IO]"""
+"""The commands ``pairvol backup``. [IO]"""
 
 import argparse
 import os
@@ -15,18 +15,22 @@ from target.model.backup.periods import format_age, format_timing
 from target.model.backup.protocol import RecoveryPoint
 from target.model.management.backup import (
     BACKUP_ADD,
+    BACKUP_DELETE,
     BACKUP_LIST,
     BACKUP_PROMOTE,
     BACKUP_REMOVE,
     BACKUP_RESTORE,
     BACKUP_RUN,
     BACKUP_VAULT,
+    BACKUP_VERIFY,
     DEFAULT_INTERVAL,
     LATEST,
     BackupList,
     BackupRestoreResult,
+    DeleteResult,
     ScheduleResult,
     VaultResult,
+    VerifyResult,
 )
 from target.pair_control.exit_codes import OK, USER_ERROR
 
@@ -64,9 +68,13 @@ def _add_name(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help=NAME_HELP)
 
 
+def _read_vault(text: str) -> str:
+    return os.path.abspath(text) if "/" in text or os.path.isdir(text) else _read_token(text)
+
+
 def _add_vault_option(parser: argparse.ArgumentParser) -> None:
-    text = "use the vault of this token (-: standard input), as after the loss of both sites"
-    parser.add_argument("--vault", dest="token", type=_read_token, metavar="TOKEN", help=text)
+    text = "another vault: its token (-: standard input), or a copy of its state directory on this machine"
+    parser.add_argument("--vault", dest="token", type=_read_vault, metavar="TOKEN|DIR", help=text)
 
 
 def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -95,6 +103,17 @@ def _add_promote_arguments(parser: argparse.ArgumentParser, *, needs_point: bool
 def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     _add_promote_arguments(parser, needs_point=True)
     _add_vault_option(parser)
+
+
+def _add_verify_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", nargs="?", metavar="NAME", help=f"{NAME_HELP} (default: all)")
+    _add_vault_option(parser)
+
+
+def _add_delete_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_name(parser)
+    parser.add_argument("point", nargs="?", metavar="POINT", help="a recovery point from pairvol backup list")
+    parser.add_argument("--all", action="store_true", help="delete all points, and the data of an unfinished transfer")
 
 
 def _add_vault_arguments(parser: argparse.ArgumentParser) -> None:
@@ -130,6 +149,11 @@ def _format_list(result: BackupList) -> Iterator[str]:
 
 
 def _format_restored(result: BackupRestoreResult) -> str:
+    missing = f"\nMISSING, because the point is damaged: {result.point.problem}" if result.point.damaged else ""
+    return _format_volumes(result) + missing
+
+
+def _format_volumes(result: BackupRestoreResult) -> str:
     point = f"recovery point {result.point.point}"
     if result.restored is not None:
         written = format_bytes(result.restored.restored_bytes)
@@ -145,6 +169,19 @@ def _format_restored(result: BackupRestoreResult) -> str:
     if result.needs_backup:
         lines.append("Health warns while they have no backup. Add one with: pairvol backup add NAME TOKEN")
     return "\n".join(lines)
+
+
+def _format_verified(result: VerifyResult) -> str:
+    damaged = [each for each in result.points if each.problem]
+    lines = [f"recovery point {each.point} of {each.name} is damaged: {each.problem}" for each in damaged]
+    lines.append(f"{len(result.points) - len(damaged)} of {len(result.points)} recovery points are intact")
+    names = dict.fromkeys(each.name for each in damaged if each.damaged)
+    lines += [f"To repair the data that the source still has, run there: pairvol backup run {each}" for each in names]
+    return "\n".join(lines)
+
+
+def _format_deleted(result: DeleteResult) -> str:
+    return f"recovery points of {result.name}: {len(result.deleted)} deleted, {result.remaining} left"
 
 
 def _format_vault(result: VaultResult) -> str:
@@ -189,6 +226,15 @@ COMMANDS = [
         _add_promote_arguments,
         epilog=_PROMOTE_EPILOG,
     ),
+    array_command(
+        BACKUP_VERIFY,
+        "have the vault read all data, and name the damaged points and blocks",
+        _format_verified,
+        _add_verify_arguments,
+        exit_status=lambda result: USER_ERROR if any(each.problem for each in result.points) else OK,
+        sites=SiteRule.ANY,
+    ),
+    array_command(BACKUP_DELETE, "delete recovery points at the vault", _format_deleted, _add_delete_arguments),
     array_command(BACKUP_REMOVE, "end the backups, and keep the recovery points", _format_schedule, _add_name),
     array_command(BACKUP_VAULT, "show or change this vault's token and retention", _format_vault, _add_vault_arguments),
 ]

@@ -474,6 +474,7 @@ class Scheduler:
             job.tick(find_served(array, job.name))
         statuses = (replace(job.status, has_volumes=bool(array.volumes.groups.select(job.name))) for job in jobs)
         array.remote.schedules = (*statuses, *(self.vault_service.list_statuses() if self.vault_service else ()))
+        array.remote.vault = self.vault_service.gather_facts() if self.vault_service else None
         return array.remote.schedules
 
     def _make_snapshot_job(self, name: str, schedule: SnapshotSchedule) -> _SnapshotJob:

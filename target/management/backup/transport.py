@@ -28,7 +28,7 @@ from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimit
 from storage_model.volume import VolumeError
 from target.backup.vault import Vault
 from target.model.api import Failure
-from target.model.backup.protocol import BATCH_REGIONS, HASH, LIST, READ, SCAN, WRITE, Done
+from target.model.backup.protocol import BATCH_REGIONS, HASH, LIST, READ, SCAN, VERIFY, WRITE, Done
 from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.model.management.events import make_printable
 from target.network.dialer import CONNECT_TIMEOUT_SECONDS, WrongServer, describe_network_error, dial
@@ -51,7 +51,7 @@ _MAX_HELLO_BYTES = 256
 _MAX_REQUEST_BYTES = (BATCH_REGIONS + 1) * REGION_BYTES
 _MAX_REPLY_BYTES = 256 << 20
 _LENGTH_BYTES = 4
-_REPEATABLE = (SCAN, HASH, READ, WRITE)
+_REPEATABLE = (SCAN, HASH, READ, WRITE, VERIFY)
 _TOKEN_FIX = "pairvol backup vault prints the current token there"  # noqa: S105 - advice
 
 _T = TypeVar("_T")
@@ -118,7 +118,7 @@ class _Connection:
             self.abort()
             raise
         if failure is not None:
-            raise UserError(make_printable(failure.problem), fix=make_printable(failure.fix))
+            raise UserError(make_printable(failure.problem), fix=make_printable(failure.fix), code=failure.code)
         return _decode(result, kind)
 
 

@@ -97,7 +97,8 @@ async def _download_snapshot(
     sizes = {key: each.unit.volume.size_bytes for key, each in volumes.items()}
     async with temporary_snapshot(snapshots, names, point.name, partial(check_consistent, array, names)) as number:
         targets = {key: SnapshotImage(sizes[key], each.filter.chain, number) for key, each in volumes.items()}
-        await download_point(context, vault, point, targets)
+        if problem := (await download_point(context, vault, point, targets)).problem:
+            raise UserError(f"{describe_point(point)} is damaged: {problem}", fix="restore the rest with --as NAME")
         for volume in volumes.values():  # the snapshot shares its other regions with the volume
             await volume.flush_and_stamp(should_flush=True)
         records = snapshots.require_state(number, SnapshotState.VALID)

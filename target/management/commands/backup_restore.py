@@ -17,7 +17,7 @@ from target.configuration.volumes import Pending, check_name
 from target.management.backup.restored_volumes import settle_volumes, show_volumes
 from target.management.commands.backup_in_place import find_volume, restore_in_place
 from target.management.commands.catalog_change import CatalogChange
-from target.management.commands.recovery_points import describe_point, download_point, find_point
+from target.management.commands.recovery_points import describe_point, download_point, find_point, plan_damage
 from target.management.commands.schedules import connect, explain_no_backup, require_vault
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume.add import (
@@ -82,7 +82,7 @@ async def _add_volumes(
     group = _choose_group(context, point, request.new_name)
     names = {each: _choose_name(context, point, each, request.new_name, group) for each in point.volumes}
     paths = {each: await _choose_file(context, name, each, request.directory) for each, name in names.items()}
-    plan = Plan()
+    plan = plan_damage(point)
     for shape, path in paths.items():
         scan = measure_data(VaultImage(vault, point.name, point.id, shape.name), shape.size_bytes)
         data_bytes = await report_while(context, scan, lambda: f"measuring {describe_point(point)}")
@@ -98,7 +98,7 @@ async def _add_volumes(
         for shape in point.volumes:
             async with context.this_site():
                 volumes[shape] = await _create_hidden(context, point, shape, request, group)
-        await _fill(context, vault, point, names)
+        point = await _fill(context, vault, point, names)
         with context.job.protected():
             await show_volumes(list(volumes.values()))
     except BaseException:
@@ -124,13 +124,16 @@ async def _create_hidden(
     return volume
 
 
-async def _fill(context: Context, vault: VaultAccess, point: RecoveryPoint, names: Mapping[VolumeShape, str]) -> None:
+async def _fill(
+    context: Context, vault: VaultAccess, point: RecoveryPoint, names: Mapping[VolumeShape, str]
+) -> RecoveryPoint:
     served = {shape: context.array.volumes[name] for shape, name in names.items()}
-    await download_point(
+    point = await download_point(
         context, vault, point, {key.name: VolumeImage(key.size_bytes, served[key].filter) for key in served}
     )
     for volume in served.values():
         await report_while(context, volume.flush_and_stamp(should_flush=True), lambda: "flushing the new volumes")
+    return point
 
 
 def _choose_group(context: Context, point: RecoveryPoint, new_name: str | None) -> str:

@@ -1,6 +1,6 @@
 """The lookup and the download of a recovery point, for the commands that restore one. [IO]"""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from storage_model.errors import UserError
 from target.backup.copier import Copier
@@ -23,16 +23,22 @@ async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoi
     """Return the point whose name is or starts with the requested one, or None if there are none. Raises UserError."""
     if not (points := (await vault.call(LIST, ListRequest(request.name))).points):
         return None
-    found = [points[-1]] if request.point == LATEST else [each for each in points if each.point == request.point]
-    found = found or [each for each in points if request.point and each.point.startswith(request.point)]
+    point = select_point(points, request.name, request.point)
+    if not point.volumes:
+        raise explain_damage(point, point.problem)
+    return point
+
+
+def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> RecoveryPoint:
+    """Return the one of the ``points`` of ``name`` whose name is or starts with ``wanted``. Raises UserError."""
+    found = [points[-1]] if wanted == LATEST else [each for each in points if each.point == wanted]
+    found = found or [each for each in points if wanted and each.point.startswith(wanted)]
     if len(found) != 1:
         examples = ", ".join(each.point for each in (found or points)[-_MAX_SUGGESTIONS:])
         raise UserError(
-            f"{request.point[:40]!r} matches {len(found) or 'no'} recovery points of {request.name}",
-            fix=f"give {LATEST}, or one from pairvol backup list {request.name}, such as {examples}",
+            f"{wanted[:40]!r} matches {len(found) or 'no'} recovery points of {name}",
+            fix=f"give {LATEST}, or one from pairvol backup list {name}, such as {examples}",
         )
-    if found[0].problem and not found[0].damaged:
-        raise explain_damage(found[0], found[0].problem)
     return found[0]
 
 

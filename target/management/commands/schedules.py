@@ -1,9 +1,10 @@
-"""The commands that change and list schedules: ``snapshot schedule``, and all of ``backup`` but the restores. [IO]"""
+"""The commands that change and list schedules: ``snapshot schedule``, and most of ``backup``. [IO]"""
 
 import asyncio
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from pathlib import Path
 from typing import TypeVar
 
 from msgspec.structs import asdict
@@ -16,6 +17,7 @@ from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_volumes
 from target.backup.vault import select_expired
 from target.configuration.volumes import check_name
+from target.management.backup.copied_vault import CopiedVault
 from target.management.backup.scheduler import BackupJob, VaultPosition, describe_source, find_served, list_members
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
@@ -336,7 +338,7 @@ def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> Us
     """Return the error that ``name`` has no ``missing`` object, or else that it is backed up with its group."""
     service = context.scheduler.vault_service
     points = {} if service is None else service.vault.list_points()
-    volumes = {group: [origin.volume for _, origin in each[-1]] for group, each in points.items()}
+    volumes = {group: [shape.name for shape in each[-1].volumes] for group, each in points.items()}
     for group in context.catalog.version.catalog.backups:
         volumes[group] = [each.name for each in find_served(context.array, group)]
     for group, names in volumes.items():
@@ -346,7 +348,13 @@ def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> Us
 
 
 def connect(context: Context, name: str | None, token: str | None) -> list[AbstractContextManager[VaultAccess]]:
-    """Return the vault of ``token``, or else that of the backup ``name``, or else all known ones. Raises UserError."""
+    """Return the vault of ``token``, or else that of the backup ``name``, or else all known ones. Raises UserError.
+
+    Instead of a token, ``token`` can be the absolute path of a vault's directory.
+    """
+    if token is not None and token.startswith("/"):
+        context.require_local("--vault DIRECTORY")
+        return [CopiedVault(Path(token))]
     if token is not None:
         if not context.is_administrator:  # the token makes the array connect to any address
             raise UserError("--vault needs an administrator", fix="omit it", code=ErrorCode.FORBIDDEN)

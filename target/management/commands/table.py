@@ -18,6 +18,7 @@ from target.management.commands import (
     schedules,
     site,
     snapshots,
+    stored_points,
     witness,
 )
 from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
@@ -52,6 +53,7 @@ _MODULES = (
     schedules,
     site,
     snapshots,
+    stored_points,
     witness,
 )
 """The modules that define functions with ``@handles``, ``@step`` or ``@intent``."""

@@ -17,9 +17,12 @@ BATCH_REGIONS = 32
 MAX_SCAN_REGIONS = 1 << 18
 """The most regions (16 GiB) that one request searches for holes."""
 MAX_VOLUME_BYTES = 1 << 46
+MAX_DAMAGED_RANGES = 256
+"""The most ranges that a point lists for one volume. If there are more, the last extends to the volume's end."""
+BACKUP_NAME = r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}(@[A-Za-z0-9_.-]{1,63})?\Z"
 
 _Name: TypeAlias = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}\Z")]
-_BackupName: TypeAlias = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}(@[A-Za-z0-9_.-]{1,63})?\Z")]
+_BackupName: TypeAlias = Annotated[str, Meta(pattern=BACKUP_NAME)]
 """The name of a group. The vault stores the backups of all sources but its first as ``GROUP@SOURCE``."""
 _Id: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,32}\Z")]
 
@@ -29,7 +32,7 @@ class VolumeShape(Message, frozen=True):
 
     name: _Name
     size_bytes: Annotated[int, Meta(gt=0, le=MAX_VOLUME_BYTES)]
-    block: int
+    block: Annotated[int, Meta(gt=0, le=1 << 16)]
     physical: Unsigned | None = None
     is_thin: bool = True
     is_quorum: bool = False
@@ -73,15 +76,14 @@ class RecoveryPoint(Message, frozen=True):
 
     name: _BackupName
     point: Annotated[str, Meta(pattern=r"\A[0-9T:.-]{1,32}\Z")]
-    """The name of its snapshot at the vault, such as ``2026-12-26T03:00:00``."""
+    """Its name for operators, such as ``2026-12-26T03:00:00``."""
     id: _Id
     site: _Name
     created_at: float
     """The Unix time, by the vault's clock, at which its transfer began."""
     sent_bytes: Unsigned
     volumes: tuple[VolumeShape, ...]
-    checksums: dict[str, str]
-    """The checksum of each volume, by name."""
+    """Empty if its manifest is unreadable."""
     problem: str
     """The reason why it cannot be restored exactly, or ""."""
     damaged: dict[str, tuple[tuple[Unsigned, Unsigned], ...]] = field(default_factory=dict)
@@ -130,12 +132,11 @@ class BeginRequest(Request, frozen=True):
 
 
 class Base(Message, frozen=True):
-    """The recovery point of one volume on which a transfer builds."""
+    """The recovery point since which the source has tracked the changes of one volume."""
 
     id: _Id
-    checksum: str
     overwritten: bytes
-    """The compressed bitmap of the regions in which the vault's volume may differ from this point."""
+    """The compressed bitmap of the regions in which the transfer's data differs from this point, or is damaged."""
 
 
 class Begun(Message, frozen=True):
@@ -152,8 +153,12 @@ class PointRequest(Request, frozen=True):
     id: _Id
 
 
-class CommitRequest(PointRequest, frozen=True):
-    checksums: dict[str, _Id]
+class VerifyRequest(PointRequest, frozen=True):
+    """The next part of a volume, from the region ``first`` on. Data that the point ``verified`` shares is omitted."""
+
+    volume: _Name
+    first: Unsigned
+    verified: _Id = ""
 
 
 class ScanRequest(PointRequest, frozen=True):
@@ -184,10 +189,13 @@ LIST = CommandSpec("list", ListRequest, Inventory)
 BEGIN = CommandSpec("begin", BeginRequest, Begun)
 SCAN = CommandSpec("scan", ScanRequest, list[tuple[int, int]])
 HASH = CommandSpec("hash", RegionsRequest, dict[int, bytes])
+"""Reads no data, so a damaged region of a point has its original digest, or UNREADABLE if that is lost too."""
 READ = CommandSpec("read", RegionsRequest, bytes)
+"""Fails with the code DAMAGED if a region does not match its digest."""
 WRITE = CommandSpec("write", WriteRequest, Done)
-COMMIT = CommandSpec("commit", CommitRequest, RecoveryPoint)
-VERIFY = CommandSpec("verify", PointRequest, Done)
+COMMIT = CommandSpec("commit", PointRequest, RecoveryPoint)
+VERIFY = CommandSpec("verify", VerifyRequest, int)
+"""Records the damage that it finds, and returns the first region that it has not verified."""
 LEASE = CommandSpec("lease", PointRequest, RecoveryPoint)
 """Keeps a point from expiring for five minutes, as each read does, and returns its current state."""
 

@@ -266,6 +266,18 @@ class SnapshotFacts(Message, frozen=True):
     is_recovery_point: bool = False
 
 
+class DamagedBackup(Message, frozen=True):
+    """The damaged ``points`` of a backup, oldest first, or none if it is unreadable. ``problem`` is the latest one."""
+
+    name: str
+    points: tuple[str, ...]
+    problem: str
+
+
+class VaultFacts(Message, frozen=True):
+    damaged: tuple[DamagedBackup, ...] = ()
+
+
 def name_volume(name: str) -> str:
     """Return the subject under which the reconciler reports the volume ``name``."""
     return f"volume {name}"
@@ -337,6 +349,7 @@ class SiteFacts(Message, frozen=True):
     conflicts: tuple[Conflict, ...] = ()
     release: Release | None = None
     schedules: tuple[ScheduleStatus, ...] = ()
+    vault: VaultFacts | None = None
 
     @property
     def name(self) -> str:

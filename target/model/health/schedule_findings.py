@@ -4,10 +4,11 @@ Both sites report every schedule. The report of the site that runs it counts, so
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from target.model.backup.periods import format_age, format_interval
-from target.model.health.facts import SiteFacts
+from target.model.health.facts import DamagedBackup, SiteFacts
 from target.model.health.report import Finding, Fix, Kind, ScheduleSummary
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 
@@ -50,9 +51,24 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
             yield _report_overdue(site, status, now)
         yield from (_report_eviction(*each) for each in reports if each.status.evicted)
         if point := max(each.status.damaged_point for each in reports):
-            text = f"recovery point {point} at {status.vault} is damaged"
-            fix = Fix(f"To delete it, run at {status.vault}", f"pairvol snapshot delete {status.name} {point} --force")
-            yield Finding(Kind.BACKUP_DAMAGED, status.name, text, fixes=(fix,))
+            yield _report_damage(status.vault, DamagedBackup(status.name, (point,), ""))
+    for facts in sites:
+        for damage in facts.vault.damaged if facts.vault else ():
+            yield replace(_report_damage(facts.name, damage), site=facts.name)
+
+
+def _report_damage(vault: str, damage: DamagedBackup) -> Finding:
+    name = damage.name
+    if not damage.points:
+        return Finding(Kind.BACKUP_DAMAGED, name, f"{vault} cannot read its recovery points", damage.problem)
+    text = f"recovery point {damage.points[-1]} at {vault} is damaged"
+    if earlier := len(damage.points) - 1:
+        text += f", and so {'is one earlier point' if earlier == 1 else f'are {earlier} earlier points'}"
+    fixes = (
+        Fix("To repair the data that the source still has, run there", f"pairvol backup run {name}"),
+        Fix("To find all damaged points and blocks", f"pairvol backup verify {name}"),
+    )
+    return Finding(Kind.BACKUP_DAMAGED, name, text, damage.problem, fixes=fixes)
 
 
 def check_missing_backups(sites: Sequence[SiteFacts]) -> Iterator[Finding]:

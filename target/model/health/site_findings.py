@@ -94,13 +94,11 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
 def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
     """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
-    if file_system.snapshot_volumes and file_system.free_bytes < 2 * reserve_bytes:
-        in_vault = {name for each in site.snapshots if each.is_recovery_point for name in each.volumes}
-        risks = {
-            "the vault will refuse transfers" if name in in_vault else "the oldest snapshots will be lost"
-            for name in file_system.snapshot_volumes
-        }
-        return f"{' and '.join(sorted(risks))} below {format_bytes(reserve_bytes)}"
+    risks = ["the oldest snapshots will be lost"] if file_system.snapshot_volumes else []
+    if site.vault is not None and file_system.has_state_directory:
+        risks.append("the vault will refuse transfers")
+    if risks and file_system.free_bytes < 2 * reserve_bytes:
+        return f"{' and '.join(risks)} below {format_bytes(reserve_bytes)}"
     return "writes will fail" if _is_low_on_space(file_system) else ""
 
 

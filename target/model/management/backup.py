@@ -105,7 +105,10 @@ class BackupAddRequest(BackupRequest, frozen=True):
 
 
 class BackupListRequest(Request, frozen=True):
-    """The recovery points of ``name``, or the newest of each. ``token`` selects a vault that no backup uses."""
+    """The recovery points of ``name``, or the newest of each.
+
+    ``token`` selects a vault that no backup uses. It can also be the absolute path of a copy of a vault.
+    """
 
     name: str | None = None
     token: str | None = None
@@ -123,6 +126,13 @@ class BackupRestoreRequest(PromoteRequest, frozen=True):
     """A restore, which is in place if the volumes exist and there is no ``new_name``."""
 
     token: str | None = None
+
+
+class DeleteRequest(BackupRequest, frozen=True):
+    """One recovery point, or ``all`` of a backup."""
+
+    point: str | None = None
+    all: bool = False
 
 
 class VaultRequest(Request, frozen=True):
@@ -164,6 +174,18 @@ class BackupRestoreResult(Message, frozen=True):
     """True if the ``added`` volumes succeed the original ones, so that health expects a backup of them."""
 
 
+class VerifyResult(Message, frozen=True):
+    """The verified recovery points, oldest first. A damaged one has a ``problem``."""
+
+    points: tuple[RecoveryPoint, ...]
+
+
+class DeleteResult(Message, frozen=True):
+    name: str
+    deleted: tuple[str, ...]
+    remaining: int
+
+
 class VaultResult(Message, frozen=True):
     address: str
     keep: str
@@ -178,4 +200,6 @@ BACKUP_LIST = CommandSpec("backup list", BackupListRequest, BackupList, is_read_
 BACKUP_REMOVE = CommandSpec("backup remove", BackupRequest, ScheduleResult)
 BACKUP_RESTORE = CommandSpec("backup restore", BackupRestoreRequest, BackupRestoreResult)
 BACKUP_PROMOTE = CommandSpec("backup promote", PromoteRequest, BackupRestoreResult)
+BACKUP_VERIFY = CommandSpec("backup verify", BackupListRequest, VerifyResult)
+BACKUP_DELETE = CommandSpec("backup delete", DeleteRequest, DeleteResult)
 BACKUP_VAULT = CommandSpec("backup vault", VaultRequest, VaultResult)

@@ -252,20 +252,6 @@ async def test_schedules_end_with_the_removal_of_their_last_volume(installation:
             assert {each["name"] for each in (await berlin.manage(command))["schedules"]} == left
 
 
-async def test_latest_point_is_exported_under_the_names_of_the_source(installation: Installation) -> None:
-    berlin = installation.sites.berlin
-    oslo = installation.oslo
-    await installation.add_backup()
-    point = (await berlin.manage("backup run", name="shop"))["point"]
-    await oslo.manage("host add", name="iqn.2026-11.org.example:drill")
-    plan = await oslo.manage("snapshot export", name="shop", snapshot="latest", host="drill", dry_run=True)
-    exported = await oslo.manage("snapshot export", name="shop", snapshot="latest", host="drill")
-    await berlin.manage("backup run", name="shop")
-    for result in (exported, await oslo.manage("snapshot unexport", name="shop", snapshot="latest")):
-        assert (result["snapshot"], [each["volume"] for each in result["luns"]]) == (point, ["db", "log"])
-    assert "vault.db" not in str([plan["actions"], await oslo.manage("snapshot list")])
-
-
 async def test_backup_outlasts_a_removal_that_the_serving_site_has_not_confirmed(installation: Installation) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris

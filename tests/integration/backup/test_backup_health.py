@@ -19,6 +19,7 @@ from tests.support.backups import (
     SIZE_BYTES,
     Installation,
     find_volume,
+    flip_bit,
     read_all,
     running_installation,
     scribble,
@@ -85,22 +86,24 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     assert not (await wait_for_findings(oslo)).schedules
 
 
-async def test_damaged_point_is_reported_until_it_is_deleted(installation: Installation) -> None:
+async def test_damage_is_reported_until_the_source_has_repaired_it(installation: Installation) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
-    await installation.add_backup()
-    with next(oslo.state.glob("vault.db.*.img")).open("r+b") as file:
-        file.write(b"damage")
-    with pytest.raises(UserError, match="is damaged"):
-        await oslo.manage("backup promote", name="shop")
-    at_vault = await wait_for_findings(oslo, Kind.BACKUP_DAMAGED)
-    await berlin.manage("backup run", name="shop")
-    at_source = await wait_for_findings(berlin, Kind.BACKUP_DAMAGED)
-    assert at_source.summary == at_vault.summary
+    await scribble(berlin, "db")
+    data = await read_all(berlin, "db", "log")
+    first = await installation.add_backup()
+    flip_bit(oslo.state, data[0][:4096])
+    verified = await berlin.cli("backup", "verify")
+    assert verified.status == 1 and "volume db has lost 64.0 KiB, in the blocks 0-127" in verified.output
+    with pytest.raises(UserError, match=r"damaged.*--force"):
+        await berlin.manage("backup restore", name="shop", new_name="copy")
+    await oslo.kill()
+    await oslo.start()
 
-    await follow_advice(at_vault, oslo)
-    await berlin.manage("backup run", name="shop")
-    await wait_for_findings(berlin)
+    await follow_advice(await wait_for_findings(oslo, Kind.BACKUP_DAMAGED), berlin)
+    await wait_for_findings(oslo)
+    await berlin.manage("backup restore", name="shop", point=first["point"], new_name="copy")
+    assert await read_all(berlin, "copy-db", "copy-log") == data
 
 
 async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup(installation: Installation) -> None:

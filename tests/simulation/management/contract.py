@@ -37,6 +37,7 @@ ACTIONS = {
         "each restore undoes the writes since the previous one",
     ),
     **dict.fromkeys(("backup-restore-as", "backup-promote"), "a volume with the name may have other data by now"),
+    "backup-verify": "each verification reads the data again",
     "rekey-link": "each rotation generates new credentials",
     "reconnect": "it replaces the connection",
 }

@@ -65,6 +65,7 @@ _EXPORT = f"snapshot export log first --host {_OTHER}"
 _ADD_OTHER = f"host add {_OTHER} --volume db"
 _SCHEDULE = "snapshot schedule log --every 1h --keep 2"
 _BACKUP = "backup add log {token} --every 52w"
+_END = "backup remove log --force"
 _BACKUP_DB = "backup add db {token} --every 52w"
 _BACKUP_SOLO = "backup add solo {token} --every 52w"
 
@@ -109,6 +110,10 @@ INVOCATIONS = (
     Invocation("backup-restore-local", "backup restore solo latest --force", prepare=(_BACKUP_SOLO,)),
     Invocation("backup-restore-as", "backup restore log latest --as new", prepare=(_BACKUP,)),
     Invocation("backup-promote", "backup promote log", site=VAULT, prepare=(_BACKUP,)),
+    Invocation("backup-verify", "backup verify log", prepare=(_BACKUP,)),
+    Invocation(
+        "backup-delete", "backup delete log --all --force", site=VAULT, prepare=(_BACKUP, "backup run log", _END)
+    ),
     Invocation("backup-remove", "backup remove log --force", prepare=(_BACKUP,)),
     Invocation("backup-vault", "backup vault --keep 10d --force", site=VAULT, prepare=(_BACKUP,)),
     Invocation("split", "pair split log"),

@@ -107,7 +107,7 @@ class Timeline:
         self.points += [time.time()] * (self._vault.array.log.count("of shop: received") - len(self.points))
 
     async def wait_for_worst_moment(self) -> None:
-        """Return when the transfer after point number POINTS has begun to overwrite the vault's volumes."""
+        """Return when the transfer after point number POINTS has begun to send data."""
 
         def has_points() -> bool:
             self.update()
@@ -115,7 +115,9 @@ class Timeline:
 
         def is_overwriting() -> bool:
             self.update()
-            return any(each.stat().st_mtime > self.points[-1] for each in self._vault.state.glob("vault.data.*.img"))
+            return any(
+                each.stat().st_mtime > self.points[-1] for each in self._vault.state.glob("vault/shop/packs/*.data")
+            )
 
         for condition in (has_points, is_overwriting):
             await wait_until(condition, within=_WAIT_SECONDS, interval=0.02, what=condition.__name__)

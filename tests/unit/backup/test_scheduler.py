@@ -1,6 +1,7 @@
 """The times at which schedules run, under virtual time, with real snapshots and a real vault."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from types import SimpleNamespace
@@ -23,6 +24,7 @@ _START = 1_800_000_000 + EVERY // 2
 def make_array(source: Bench) -> MagicMock:
     """Return a stand-in for an array without a peer, which serves the volume of ``source``."""
     config = MagicMock(pending=None, encrypted=False, rbd=None, backup="", block_length=512)
+    config.configure_mock(name="v", group="", physical_block_length=None, thin=True, quorum=False)
     volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, check_responds=AsyncMock())
     volume.name = "v"
     volume.unit = MagicMock(volume=source.volume, is_restoring=False, offline=None)
@@ -31,16 +33,22 @@ def make_array(source: Bench) -> MagicMock:
     volumes.eviction.evicted = {}
     volumes.__contains__.return_value = True
     volumes.groups.select.return_value = [MagicMock(volume="v")]
-    return MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None, config=MagicMock(peer_site_name="berlin"))
+    return MagicMock(
+        volumes=volumes,
+        snapshots=source.snapshots,
+        peer=None,
+        config=MagicMock(site_name="paris", peer_site_name="berlin"),
+    )
 
 
 class Site:
-    """One schedule of ``kind``, whose results are the snapshots of ``results``. ``offset`` sets the site's clock."""
+    """One schedule of ``kind``, whose results are stored in ``store``. ``offset`` sets the site's clock."""
 
     def __init__(self, bench: VaultBench, kind: str) -> None:
         self.bench = bench
         self.offset = _START
-        self.results = bench.target if kind == "backup" else bench.source
+        self._is_backup = kind == "backup"
+        self.store = bench.files if self._is_backup else bench.source.store
         self._catalog = MagicMock()
         self.catalog = self._catalog.version.catalog = SimpleNamespace(
             backups={"v": BackupSchedule("1", EVERY, "oslo", "")} if kind == "backup" else {},
@@ -62,9 +70,16 @@ class Site:
 
     async def count_runs(self, seconds: float) -> int:
         """Return the number of snapshots or recovery points that are taken in the next ``seconds``."""
-        before = max(self.results.store.files, default=0)
+        before = self._count_all_runs()
         await asyncio.sleep(seconds)
-        return max(self.results.store.files) - before
+        return self._count_all_runs() - before
+
+    def _count_all_runs(self) -> int:
+        return len(self.list_states()) if self._is_backup else max(self.bench.source.store.files, default=0)
+
+    def list_states(self) -> list[str]:
+        points = self.bench.vault.list_points().get("v", [])
+        return [each.problem or "valid" for each in points] if self._is_backup else self.bench.source.states
 
 
 @pytest.fixture(params=["snapshot", "backup"])
@@ -99,7 +114,7 @@ async def test_clock_jump_causes_no_burst_no_gap_and_no_expiry(site: Site, perio
     assert await site.count_runs(EVERY) == 1
     site.offset += periods * EVERY
     assert await site.count_runs(10) <= 1
-    assert site.results.states == ["valid", "valid"]
+    assert site.list_states() == ["valid", "valid"]
     assert [await site.count_runs(EVERY) for _ in range(3)] == [1, 1, 1]
 
 
@@ -112,12 +127,12 @@ async def test_restart_runs_once_only_if_periods_were_missed(site: Site, downtim
 
 
 async def test_failed_run_is_reported_and_retried_within_its_period(site: Site) -> None:
-    site.results.store.is_full = True
+    site.store.is_full = True
     assert await site.count_runs(3 * EVERY) == 0
-    assert "the disk is full" in site.scheduler.update()[0].problem
-    site.results.store.is_full = False
+    assert re.search("the disk is full|it has no space", site.scheduler.update()[0].problem)
+    site.store.is_full = False
     await asyncio.sleep(MAX_RETRY_SECONDS + 2)
-    assert site.results.states == ["valid", "valid"] and not site.scheduler.update()[0].problem
+    assert site.list_states() == ["valid", "valid"] and not site.scheduler.update()[0].problem
 
 
 @pytest.mark.parametrize("site", ["backup"], indirect=True)
