@@ -107,6 +107,21 @@ class RestoreIntent(Stored, frozen=True):
     """The block that marks the volume as half restored (``target.snapshots.write_back``); None if none changes."""
 
 
+class PointRestore(Stored, frozen=True):
+    """The unfinished restore of one volume to the recovery point ``point``. The command has named it ``scope``."""
+
+    id: str
+    """A random value that all volumes of one restore share."""
+    scope: str
+    point: str
+    wwid: str = ""
+    """The WWID of the restored data, or "" if the volume keeps its WWID."""
+    marker_offset_bytes: int | None = None
+    """The block that marks the volume as half restored (``target.snapshots.write_back``), once that is durable."""
+    can_lapse: bool = False
+    """True for a replica that the restore has not written, and whose own state keeps hosts out until a takeover."""
+
+
 class PointOrigin(Stored, frozen=True):
     """The transfer that has produced a recovery point, and the source's ``volume`` in one of its snapshots."""
 

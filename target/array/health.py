@@ -414,7 +414,8 @@ class HealthMonitor:
             cause_kind = offline.kind
         elif unit.is_restoring:
             service = Service.REFUSED
-            cause = "the restore of a snapshot has not finished"
+            is_point = name in self._volumes.point_restores.by_volume
+            cause = f"the restore of a {'recovery point' if is_point else 'snapshot'} has not finished"
             cause_kind = CauseKind.RESTORE
         else:
             service, cause = self._find_service(unit, control)

@@ -188,7 +188,8 @@ class ServedVolume:
                 missing,
             )
         unit.reservation.apply(reservations.load())
-        unit.is_restoring = snapshots.find_unfinished_restore(config.name) is not None  # before its pair can resync
+        restore = snapshots.find_unfinished_restore(config.name) or storage.point_restores.by_volume.get(config.name)
+        unit.is_restoring = restore is not None  # before its pair can resync
         return unit
 
     @property

@@ -19,6 +19,7 @@ from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
 from target.state.metadata_store import METADATA_FILE, MetadataStore
+from target.state.point_restores import PointRestores
 from target.state.reserve import fill_reserve, lending_reserve
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
@@ -44,6 +45,7 @@ class Storage:
         """True if the metadata survives a restart."""
         self.served_files = ServedFiles(metadata, base_directory(config))
         self.closed_volumes = ClosedVolumes(metadata)
+        self.point_restores = PointRestores(metadata)
         self.sanitize = SanitizeStore(metadata, config.background_rate)
         self._directory = directory
         self._lost_writes: dict[Path, UnflushedWrites] = {}  # of closed files

@@ -113,6 +113,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             is_sanitizing=self._is_sanitizing,
             free_space=self._free_snapshot_space,
         )
+        self.point_restores = storage.point_restores
         self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)
         self.eviction = Eviction(self.snapshots, time.monotonic, self.exports.shares_space)
         self._unexports = RunningTasks()  # at most one for each snapshot

@@ -31,7 +31,7 @@ from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, SnapshotLost, VolumeSnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
-from target.snapshots.write_back import choose_marker, has_marker, measure_restore, write_marker
+from target.snapshots.write_back import choose_marker, find_marker, measure_changes
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -348,7 +348,8 @@ class ArraySnapshots:
         snapshots = self.get_snapshots(record.volume)
         records = self.list_records(volume=record.volume)
         stored_bytes = sum(snapshots.get_used_bytes(each.number) for each in records if each.number >= record.number)
-        return await measure_restore(snapshots, record.number, self.volumes[record.volume].backing, stored_bytes)
+        changes = await snapshots.list_changes(record.number)
+        return await measure_changes(snapshots, changes, self.volumes[record.volume].backing, stored_bytes)
 
     async def restore(self, number: int) -> None:
         """Roll the volumes of a snapshot back, or continue to. Nothing else may write to them until this returns.
@@ -396,15 +397,16 @@ class ArraySnapshots:
         records = self.require_state(number, SnapshotState.RESTORING)
         chains = [self.open_for_restore(each.volume) for each in records]
         for record in records:  # all of them first, so that a half-restored group always has a marker
-            await write_marker(record, self.volumes[record.volume].backing)
+            if (marker := find_marker(record)) is not None:
+                await marker.write(self.volumes[record.volume].backing)
         for record, chain in zip(records, chains, strict=True):
             assert record.restore is not None
             await chain.restore(number, on_progress, record.restore.marker_offset_bytes)
 
     async def is_half_restored(self, number: int) -> bool:
         """Return True if the attached volumes of a snapshot show that its restore has begun and has not finished."""
-        records = self.list_records(number=number)
-        return any([await has_marker(each, self.volumes[each.volume].backing) for each in records])
+        markers = {each.volume: find_marker(each) for each in self.list_records(number=number)}
+        return any([await each.is_in(self.volumes[name].backing) for name, each in markers.items() if each])
 
     async def end_restore(self, number: int) -> None:
         """Durably end the restore of a snapshot, whether or not the volumes are restored."""

@@ -28,7 +28,7 @@ from storage_model.process.version import VERSION
 from storage_model.release import Release
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
-from storage_model.snapshot import SnapshotRecord
+from storage_model.snapshot import PointRestore, SnapshotRecord
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
@@ -100,6 +100,8 @@ CREATE TABLE IF NOT EXISTS volume_file (
 CREATE TABLE IF NOT EXISTS snapshot (
     volume TEXT NOT NULL, number INTEGER NOT NULL, record TEXT NOT NULL, PRIMARY KEY (volume, number)
 ) STRICT;
+-- The PointRestore of each volume whose restore from a vault has not finished, as JSON.
+CREATE TABLE IF NOT EXISTS point_restore (volume TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 -- The closed volumes that are files or have snapshots. The size and mtime are NULL unless the volume is a file.
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
@@ -609,6 +611,24 @@ class MetadataStore:
         statements: list[_Statement] = [(store, (each.volume, each.number, each.encode())) for each in changed]
         statements += [(delete, (each.volume, each.number)) for each in removed]
         await self._execute_all("the list of snapshots", statements)
+
+    def load_point_restores(self) -> dict[str, PointRestore]:
+        """Return the unfinished restores of recovery points, by volume name. Raises UserError."""
+        rows = self._fetch_all("SELECT volume, record FROM point_restore")
+        try:
+            return {str(volume): PointRestore.decode(record) for volume, record in rows}
+        except ValueError as error:
+            raise self._unreadable_error("the state of a restore", error) from None
+
+    async def save_point_restores(self, changes: Mapping[str, PointRestore | None]) -> None:
+        """Durably store the restores of volumes, and delete those that are None. Raises MediumFailure."""
+        statements: list[_Statement] = []
+        for volume, restore in changes.items():
+            if restore is None:
+                statements.append(("DELETE FROM point_restore WHERE volume = ?", (volume,)))
+            else:
+                statements.append(("REPLACE INTO point_restore VALUES (?, ?)", (volume, restore.encode())))
+        await self._execute_all("the state of a restore", statements)
 
     def load_closed_volumes(self) -> dict[str, ClosedVolume]:
         """Return the records of the closed volumes, by volume ID."""

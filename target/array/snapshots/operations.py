@@ -81,7 +81,7 @@ def check_consistent(array: Array, volumes: Sequence[str]) -> None:
         unit = array.volumes[volume].unit
         array.volumes[volume].config.check_not_in_vault()
         if unit.is_restoring:
-            raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairvol snapshot list)")
+            raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairvol health)")
         if unit.offline is not None:
             raise UserError(f"volume {volume} serves no host, and may not have its data yet", fix="see pairvol health")
     if controls := array.volumes.list_controls(volumes):

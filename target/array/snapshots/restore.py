@@ -3,13 +3,16 @@
 A restore suspends the pairs, makes the LUs not ready, marks the regions that will change as dirty, and only then lets
 its source store it. From that save on only an operator can abort it, and the LUs are not ready after a restart either.
 The restored volumes get new WWIDs before they become ready, so that no host continues with what it knew of the data.
+
+A restore replaces an unfinished one of the same volumes, unless both are of snapshots. A volume whose vault or snapshot
+was lost midway can therefore still be restored from the other.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
@@ -32,6 +35,7 @@ from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:
     from target.array.snapshots.pairs import RestoredPairs
+    from target.array.snapshots.point_source import PointSource
     from target.replication.control.control import PairControl
 
 log = logging.getLogger("pairvol.snapshot")
@@ -102,6 +106,42 @@ class Restores:
             self.check(source)
             self._start_task(Restore(source), partial(self._restore, source, check_hosts, keeps_wwids))
         return self.running[source.key]
+
+    async def hold(self, source: PointSource, *, may_lapse: Collection[str]) -> None:
+        """Durably keep hosts from the volumes of ``source``, which may be offline, until its restore has ended.
+
+        :meth:`release` can undo this for the replicas ``may_lapse``, which need a takeover. Any others are suspended
+        first, because a pair that is being restored cannot swap. Raises UserError or VolumeError.
+        """
+        self.check_can_replace(source.volumes)
+        await self._stop_others(source)
+        if not may_lapse:
+            await self.find_pairs(source.volumes).suspend(asyncio.sleep, asyncio.get_running_loop().time)
+        earlier = {name: find_unfinished(self._volumes, name) for name in source.volumes}
+        try:
+            await source.hold([name for name in may_lapse if earlier[name] is None])
+        finally:
+            self._update_readiness(source.volumes)
+        for other in earlier.values():
+            if isinstance(other, SnapshotSource):
+                await other.end()
+
+    async def release(self, volumes: Sequence[str]) -> None:
+        """Undo :meth:`hold` for those of ``volumes`` that allow it. Raises VolumeError."""
+        stored = self._volumes.point_restores
+        await stored.delete(name for name, each in stored.by_volume.items() if name in volumes and each.can_lapse)
+        self._update_readiness(volumes)
+        for control in self._volumes.list_controls(volumes):
+            control.group.start_auto_resync()  # it was refused meanwhile
+
+    async def _stop_others(self, source: RestoreSource) -> None:
+        """Stop the running restores that ``source`` replaces. Their volumes stay as they are. Raises UserError."""
+        for other in list(self.running.values()):
+            if other.subject.key != source.key and not set(other.volumes).isdisjoint(source.volumes):
+                other.is_aborted = True
+                if not (await asyncio.wait([other.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
+                    problem = f"the restore of {other.label} still waits for a disk"
+                    raise UserError(problem, fix="repeat the command when that responds, or restart the array")
 
     def open_snapshot(self, records: Sequence[SnapshotRecord]) -> SnapshotSource:
         """Return the snapshot that has ``records`` as the source of a restore."""
@@ -181,7 +221,7 @@ class Restores:
             restore.task.cancel()  # a blocking write delays this until the old disk responds
             self.running.pop(restore.subject.key, None)
             if await self._is_unchanged(restore):
-                self._make_ready(restore)
+                self._update_readiness(restore.volumes)
         if (subject := find_unfinished(self._volumes, volume)) is not None:
             await self.abort(subject.key)
 
@@ -207,11 +247,20 @@ class Restores:
         group = [each for each in controls if restored and each.group is restored[0].group]
         return RestoredPairs(restored, group)
 
+    def check_can_replace(self, volumes: Collection[str]) -> None:
+        """Raise UserError if the restore of a recovery point to ``volumes`` cannot replace that of a snapshot."""
+        for name in volumes:
+            if isinstance(other := self.find(name), SnapshotSource) and not set(other.volumes) <= set(volumes):
+                raise UserError(
+                    f"volume {name} is being restored to {other.label}, together with other volumes",
+                    fix=f"restore all of them, or first complete that with pairvol {other.command}",
+                )
+
     def check(self, source: RestoreSource) -> None:
         """Raise UserError if the state of ``source`` or of its volumes rules out a restore."""
         source.check()
         for name in source.volumes:
-            if (other := self.find(name)) is not None and other.key != source.key:
+            if isinstance(other := self.find(name), SnapshotSource) and other.key != source.key:
                 raise UserError(
                     f"volume {name} is being restored to {other.label}",
                     fix=f"first complete that with pairvol {other.command}",
@@ -233,13 +282,8 @@ class Restores:
                 return
             cause = UserError.of(error)
             if any(unit.is_restoring for unit in units) and not await self._is_unchanged(restore):
-                failure = UserError(
-                    f"{restore.label}: the restore failed: {cause.problem}; the volumes stay not ready",
-                    fix=cause.fix or f"fix the cause, and run pairvol {restore.subject.command}",
-                )
-                log.error("%s", failure)
-                raise failure from None
-            self._make_ready(restore)
+                raise restore.subject.report_failure(cause) from None
+            self._update_readiness(restore.volumes)
             self._start_resync(pairs, pairs.to_resync)
             fix = cause.fix or "see pairvol snapshot list and pairvol health"
             raise UserError(f"{restore.label} was not restored: {cause.problem}", fix=fix) from None
@@ -252,6 +296,7 @@ class Restores:
         restore: Restore,
         pairs: RestoredPairs,
     ) -> None:
+        await self._stop_others(source)
         if not source.has_begun:
             await self._begin(source, restore, pairs, check_hosts, keeps_wwids)
         await self._write_back(source, restore)
@@ -290,7 +335,7 @@ class Restores:
             if name in changed:
                 await self._volumes.require(name).set_wwid(wwid)
         await restore.subject.end()
-        self._make_ready(restore)
+        self._update_readiness(restore.volumes)
 
     async def _is_unchanged(self, restore: Restore) -> bool:
         """Return True if a failed restore has changed no volume, and a restart would not continue it."""
@@ -339,9 +384,9 @@ class Restores:
         if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, UserError):
             log.error("%s: internal error in the restore: %r", restore.label, error)
 
-    def _make_ready(self, restore: Restore) -> None:
-        for volume in filter(None, map(self._volumes.get, restore.volumes)):
-            volume.unit.is_restoring = False
+    def _update_readiness(self, names: Sequence[str]) -> None:
+        for volume in filter(None, map(self._volumes.get, names)):
+            volume.unit.is_restoring = find_unfinished(self._volumes, volume.name) is not None
 
     def _start_resync(self, pairs: RestoredPairs, controls: Sequence[PairControl]) -> None:
         if key := frozenset(controls):

@@ -5,14 +5,17 @@ A snapshot is one kind of source, and a recovery point (``target.array.snapshots
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
 from storage_model.errors import UserError
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import PointRestore, SnapshotKind, SnapshotRecord, SnapshotState
 from target.array.volumes import ServedVolumes
+
+log = logging.getLogger("pairvol.snapshot")
 
 ListChanges: TypeAlias = Callable[[str], Awaitable[Iterable[tuple[int, int]]]]
 """A function that returns the offset and length in bytes of the ranges that a restore may change in a volume."""
@@ -51,6 +54,10 @@ class RestoreSubject(ABC):
         return True
 
     @abstractmethod
+    def report_failure(self, cause: UserError) -> UserError:
+        """Return the error that the restore has failed, and has left its volumes not ready."""
+
+    @abstractmethod
     def list_wwids(self) -> Mapping[str, str]:
         """Return the stored WWID of the restored data, by volume. A volume that keeps its WWID has no entry."""
 
@@ -61,9 +68,6 @@ class RestoreSubject(ABC):
 
 class RestoreSource(RestoreSubject):
     """A restore with access to its data. The methods raise UserError or VolumeError."""
-
-    is_retried = False
-    """True if an intent continues the restore after an error."""
 
     @property
     @abstractmethod
@@ -94,6 +98,7 @@ class SnapshotSource(RestoreSource):
         self.records = records
         self._number = first.number
         self._snapshots = volumes.snapshots
+        self._point_restores = volumes.point_restores
 
     @property
     def can_continue(self) -> bool:
@@ -137,6 +142,15 @@ class SnapshotSource(RestoreSource):
         changes = [await self._list_changes(volume) for volume in self.volumes]
         progress.total_bytes = sum(length for ranges in changes for _, length in ranges)
         await self._snapshots.write_back(self._number, on_progress)
+        await self._point_restores.delete(self.volumes)  # only now, because this restore could have been refused
+
+    def report_failure(self, cause: UserError) -> UserError:
+        failure = UserError(
+            f"{self.label}: the restore failed: {cause.problem}; the volumes stay not ready",
+            fix=cause.fix or f"fix the cause, and run pairvol {self.command}",
+        )
+        log.error("%s", failure)
+        return failure
 
     def list_wwids(self) -> Mapping[str, str]:
         records = self._snapshots.list_records(number=self._number)
@@ -149,11 +163,45 @@ class SnapshotSource(RestoreSource):
         return await self._snapshots.get_snapshots(volume).list_changes(self._number)
 
 
+class UnfinishedPoint(RestoreSubject):
+    """The restore of the volumes ``names`` to a recovery point. Its key is the ID in ``record``."""
+
+    def __init__(self, volumes: ServedVolumes, record: PointRestore, names: Sequence[str]) -> None:
+        label = f"recovery point {record.point} of {record.scope}"
+        super().__init__(record.id, names, label, f"backup restore {record.scope} {record.point}")
+        self.record = record
+        self._volumes = volumes
+        self._stored = volumes.point_restores
+
+    def list_stored(self) -> dict[str, PointRestore]:
+        """Return the records of the volumes that have stored this restore, and no later one, by name."""
+        stored = self._stored.by_volume
+        return {name: stored[name] for name in self.volumes if name in stored and stored[name].id == self.key}
+
+    def report_failure(self, cause: UserError) -> UserError:
+        """The intent of the command retries the restore, and logs each new cause."""
+        return UserError(
+            f"{self.label}: the restore is interrupted, and is retried: {cause.problem}; the volumes stay not ready",
+            fix=cause.fix or f"if a disk has failed, run pairvol {self.command} --force --directory DIR",
+        )
+
+    def list_wwids(self) -> Mapping[str, str]:
+        return {name: each.wwid for name, each in self.list_stored().items() if each.wwid}
+
+    async def end(self) -> None:
+        await self._stored.delete(self.list_stored())
+
+
 def list_unfinished(volumes: ServedVolumes) -> list[RestoreSubject]:
     """Return the stored restores, whose volumes may be half restored. They need not be running."""
     snapshots = volumes.snapshots
     numbers = dict.fromkeys(each.number for each in snapshots.list_records() if each.restore is not None)
-    return [SnapshotSource(volumes, snapshots.list_records(number=each)) for each in numbers]
+    found: list[RestoreSubject] = [SnapshotSource(volumes, snapshots.list_records(number=each)) for each in numbers]
+    stored = volumes.point_restores.by_volume
+    for record in {each.id: each for each in stored.values()}.values():
+        names = [name for name, each in stored.items() if each.id == record.id]
+        found.append(UnfinishedPoint(volumes, record, names))
+    return found
 
 
 def find_unfinished(volumes: ServedVolumes, name: str) -> RestoreSubject | None:

@@ -33,6 +33,7 @@ from target.model.management.backup import (
     VerifyResult,
 )
 from target.pair_control.exit_codes import OK, USER_ERROR
+from target.volumes.block_device import find_stable_path
 
 _ADD_EPILOG = """\
 The first transfer starts at once, and sends all data. Later ones send only the changes. Repeat the command to change a
@@ -44,8 +45,9 @@ example:
 
 _RESTORE_EPILOG = """\
 With --as, or if none of the volumes exists, this adds local volumes. Otherwise it restores in place, like pairvol
-snapshot restore: ALL WRITES SINCE THE RECOVERY POINT ARE LOST at both sites, and the volumes get new WWIDs. Nothing
-changes until the data has arrived, and its checksum is verified.
+snapshot restore: ALL WRITES SINCE THE RECOVERY POINT ARE LOST at both sites, and the volumes get new WWIDs. A volume
+whose disk is lost gets a new store, and a site whose peer is lost takes over. Nothing changes until the vault has
+verified the point. An interrupted restore continues by itself.
 
 examples:
   pairvol backup restore shop 2026-12-26T03:00 --as shop-before
@@ -102,6 +104,11 @@ def _add_promote_arguments(parser: argparse.ArgumentParser, *, needs_point: bool
 
 def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     _add_promote_arguments(parser, needs_point=True)
+    text = "a new file or block device for the one volume that is restored in place, or whose disk is lost"
+    parser.add_argument("--file", type=find_stable_path, metavar="PATH", help=text)
+    text = "keep the WWIDs; only if no host has the disks attached"
+    parser.add_argument("--keep-wwid", action="store_true", help=text)
+    parser.add_argument("--abort", action="store_true", help="stop the restore, and return to the other site's data")
     _add_vault_option(parser)
 
 
@@ -157,7 +164,10 @@ def _format_volumes(result: BackupRestoreResult) -> str:
     point = f"recovery point {result.point.point}"
     if result.restored is not None:
         written = format_bytes(result.restored.restored_bytes)
-        return format_restored_volumes(result.restored, f"{result.point.name} restored to {point}: {written} written")
+        title = f"{result.restored.name} restored to {point}: {written} written"
+        if result.restored.is_aborted:
+            title = f"the restore of {result.restored.name} to {point} is aborted"
+        return format_restored_volumes(result.restored, title)
     options = " ".join(f"--volume {each.name}" for each in result.added)
     lines = [
         f"{point} of {result.point.name} restored as local volumes:",

@@ -15,7 +15,7 @@ from target.backup.images import VaultImage, VolumeImage
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import Pending, check_name
 from target.management.backup.restored_volumes import settle_volumes, show_volumes
-from target.management.commands.backup_in_place import find_volume, restore_in_place
+from target.management.commands.backup_in_place import abort_in_place, check_options, find_volume, restore_in_place
 from target.management.commands.catalog_change import CatalogChange
 from target.management.commands.recovery_points import describe_point, download_point, find_point, plan_damage
 from target.management.commands.schedules import connect, explain_no_backup, require_vault
@@ -47,6 +47,9 @@ from target.volumes.store_access import access_store
 async def restore_backup(context: Context, request: BackupRestoreRequest) -> BackupRestoreResult:
     """Restore a recovery point in place, or as new volumes."""
     _check_directory(context, request)
+    check_options(context, request)
+    if request.abort:
+        return await abort_in_place(context, request)
     for connection in connect(context, check_name(request.name, "NAME"), request.token):
         with connection as vault:
             if (point := await find_point(vault, request)) is None:

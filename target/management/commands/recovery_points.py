@@ -1,6 +1,7 @@
 """The lookup and the download of a recovery point, for the commands that restore one. [IO]"""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from storage_model.errors import UserError
 from target.backup.copier import Copier
@@ -17,6 +18,15 @@ from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 
 _MAX_SUGGESTIONS = 3
+
+
+def select_volumes(point: RecoveryPoint, names: Collection[str]) -> RecoveryPoint:
+    """Return the part of ``point`` with the volumes ``names``, and only their damage."""
+    damaged = {name: ranges for name, ranges in point.damaged.items() if name in names}
+    volumes = tuple(each for each in point.volumes if each.name in names)
+    return replace(
+        point, volumes=volumes, damaged=damaged, problem=point.problem if damaged or not point.damaged else ""
+    )
 
 
 async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoint | None:

@@ -245,7 +245,8 @@ async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerE
 def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:
     """Return this site's hosts of ``volumes``. A session that only may see one of them counts too."""
     array = context.array
-    units = [array.volumes.require(volume).unit for volume in volumes]
+    members = array.volumes.groups.members
+    units = [array.units[members[volume].lun] for volume in volumes]  # that of an offline volume is a placeholder
     luns = {unit.lun for unit in units}
     nexuses = [each.nexus for each in array.portal.logged_in if each.nexus and each.origin != context.origin]
     hosts = {each.initiator_name for each in nexuses if not luns.isdisjoint(array.server.visible_units(each))}

@@ -4,8 +4,8 @@ import asyncio
 import json
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
@@ -213,6 +213,13 @@ class Context:
         plan.require_confirmation(is_forced=approval.is_forced)
         approval.is_granted = True
         approval.has_changes |= not plan.is_empty
+
+    async def has_space(self, needs: Iterable[SpaceNeed]) -> bool:
+        """Return True if :meth:`present` would now find the space for ``needs`` of this site."""
+        with ExitStack() as reservations, suppress(UserError):
+            await self._space.reserve(needs, reservations)
+            return True
+        return False
 
     def require_local(self, option: str) -> None:
         """Raise UserError unless the command came through the admin socket, because ``option`` names a path or store.

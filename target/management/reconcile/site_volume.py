@@ -267,6 +267,8 @@ class SiteVolume:
     def check_snapshots(self, *, may_lose: bool) -> None:
         """Raise UserError if a snapshot is being restored, or if a valid snapshot exists and ``may_lose`` is False."""
         config = self._array.config
+        if self.name in self._array.volumes and self.name in self._array.volumes.point_restores.by_volume:
+            raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
         for each in self._array.snapshots.list_records(volume=self.name):
             if not each.kind.is_temporary and each.state is SnapshotState.RESTORING:
                 raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
@@ -326,6 +328,7 @@ class SiteVolume:
             log.info("volume %s: erasing its image", self.name)
         await self._write(None, lambda config: self._erase_snapshots())
         await array.snapshots.forget(self.name)
+        await array.volumes.point_restores.delete([self.name])
         if record.origin is not None:
             await delete_file(self._bitmap_path)
         if served is not None and record.store.rbd is not None:

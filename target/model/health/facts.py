@@ -39,7 +39,7 @@ class CauseKind(StrEnum):
     SIDE_FILES = "side_files"
     """Serving the volume would destroy snapshots whose side files are unavailable."""
     RESTORE = "restore"
-    """The restore of a snapshot has not finished."""
+    """The restore of a snapshot or a recovery point has not finished."""
 
 
 class DiskState(StrEnum):

@@ -11,6 +11,7 @@ from target.model.health.facts import CauseKind, DiskState, Service, VolumeFacts
 from target.model.health.group_advice import find_resync_tear
 from target.model.health.report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level
 from target.model.health.volume_view import VolumeView
+from target.model.management.backup import ScheduleKind
 
 _REFUSALS = {
     Service.READ_ONLY: "hosts can only read",
@@ -60,12 +61,25 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
             fixes += suggest_replacement(view, site)
         elif volume.cause_kind is CauseKind.FOREIGN_STORE:
             fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
+        fixes += tuple(_suggest_restore(view, site, volume))
     elif volume.cause_kind is CauseKind.RESTORE:
         fixes = tuple(_suggest_end_of_restore(view, site, volume))
     elif volume is view.volume:
         detail = _add_risk(view, detail)
     text = f"{_REFUSALS[volume.service]} at {site}"
     return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
+
+
+def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
+    """Yield the restore of an offline volume from its backup, unless the other site has a replica."""
+    other = view.remote if site == view.site else view.volume
+    has_replica = bool(volume.pair) and other is not None and other.service is not Service.OFFLINE
+    backups = {each.name for each in view.local.schedules if each.kind is ScheduleKind.BACKUP}
+    is_lost = volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE)
+    if is_lost and not has_replica and backups & {volume.name, volume.pair, volume.group}:
+        lost = "both replicas are" if volume.pair else "the disk is"
+        command = f"pairvol backup restore {volume.pair or volume.name} latest --force"
+        yield Fix(f"If {lost} lost, to restore the newest recovery point to a new store, at {site}", command)
 
 
 def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:

@@ -123,9 +123,15 @@ class PromoteRequest(BackupRequest, frozen=True):
 
 
 class BackupRestoreRequest(PromoteRequest, frozen=True):
-    """A restore, which is in place if the volumes exist and there is no ``new_name``."""
+    """A restore, which is in place if the volumes exist and there is no ``new_name``.
+
+    ``file``, ``keep_wwid`` and ``abort`` apply only then. ``file`` is the absolute path of a new store for one volume.
+    """
 
     token: str | None = None
+    file: str | None = None
+    keep_wwid: bool = False
+    abort: bool = False
 
 
 class DeleteRequest(BackupRequest, frozen=True):

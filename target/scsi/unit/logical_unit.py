@@ -553,7 +553,7 @@ class LogicalUnit:
 
     @property
     def is_restoring(self) -> bool:
-        """True while an operator's restore of a snapshot has not finished. The LU is not ready then."""
+        """True while an operator's restore has not finished. The LU is not ready then."""
         return self._is_restoring
 
     @is_restoring.setter

@@ -80,7 +80,7 @@ async def test_restore_in_place_changes_both_sites_and_keeps_snapshots(installat
     for each in (sites.berlin, sites.paris):
         assert [(each.state / f"{name}.img").read_bytes() for name in ("db", "log")] == backed_up
         assert (await find_volume(each, "db"))["wwid"] != wwid
-    await wait_for_snapshots(sites[site], "later")
+    await wait_for_snapshots(sites[site], "later", "before-restore")
 
     await sites[site].manage("backup run", name="shop")
     await sites[site].manage("snapshot restore", name="shop", snapshot="later", force=True)
