@@ -1,6 +1,5 @@
 """The persisted description of a snapshot."""
 
-from collections.abc import Sequence
 from enum import Enum
 
 from storage_model.errors import UserError
@@ -36,8 +35,6 @@ class SnapshotKind(Enum):
     SCHEDULED = "scheduled"
     TRANSFER = "transfer"
     """The data of a running transfer to or from a vault. A restart deletes it."""
-    RECOVERY_POINT = "recovery point"
-    """A backup at a vault. A write fails instead of invalidating it."""
 
     @property
     def is_temporary(self) -> bool:
@@ -122,23 +119,6 @@ class PointRestore(Stored, frozen=True):
     """True for a replica that the restore has not written, and whose own state keeps hosts out until a takeover."""
 
 
-class PointOrigin(Stored, frozen=True):
-    """The transfer that has produced a recovery point, and the source's ``volume`` in one of its snapshots."""
-
-    id: str
-    site: str
-    started_at: float
-    every_seconds: Unsigned
-    """The interval after which the next point is due, or 0 if none is expected."""
-    sent_bytes: Unsigned
-    volume_count: Unsigned
-    volume: str
-    block: Unsigned
-    checksum: str
-    """The checksum that the source has computed (``target.backup.copier``)."""
-    is_damaged: bool = False
-
-
 class SnapshotRecord(Stored, frozen=True):
     """The snapshot of one volume.
 
@@ -159,13 +139,6 @@ class SnapshotRecord(Stored, frozen=True):
     export: SnapshotExport | None = required(None)
     restore: RestoreIntent | None = None
     """Set while the volume may be a mix of this snapshot and later data, also if the snapshot has become INVALID."""
-    point: PointOrigin | None = None
-    """Set for the kind RECOVERY_POINT."""
-
-    @property
-    def source_volume(self) -> str:
-        """The name by which the operator knows the volume. At a vault, ``volume`` is an internal name."""
-        return self.volume if self.point is None else self.point.volume
 
     @property
     def is_usable(self) -> bool:
@@ -176,14 +149,3 @@ class SnapshotRecord(Stored, frozen=True):
     def is_restore_failed(self) -> bool:
         """True if the snapshot became INVALID while it was RESTORING."""
         return self.state is SnapshotState.INVALID and self.restore is not None
-
-
-def find_problem(records: Sequence[SnapshotRecord]) -> str:
-    """Return the reason why the snapshot or recovery point that consists of ``records`` cannot be restored, or ""."""
-    for each in records:
-        if each.point is not None and (each.problem or each.point.is_damaged):
-            return f"volume {each.point.volume}: {each.problem or 'wrong checksum'}"
-        if each.problem:
-            return each.problem
-    origin = records[0].point
-    return "one of its volumes was removed at the vault" if origin and len(records) < origin.volume_count else ""

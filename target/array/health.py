@@ -26,7 +26,7 @@ from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, find_problem
+from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from target.array.offline_volumes import OfflineCause
 from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
@@ -187,12 +187,11 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
             records[0].created_at,
             sum(map(snapshots.get_used_bytes, records)),
             is_resync_image=records[0].kind is SnapshotKind.RESYNC,
-            problem=find_problem(records),
+            problem=next((each.problem for each in records if each.problem), ""),
             exported_to=next((each.export.host for each in records if each.export), ""),
             export_problem=_find_export_problem(snapshots, exports, records),
             is_restore_failed=any(each.is_restore_failed for each in records),
             volumes=tuple(each.volume for each in records),
-            is_recovery_point=records[0].kind is SnapshotKind.RECOVERY_POINT,
         )
 
 
@@ -458,7 +457,6 @@ class HealthMonitor:
             restore_command="" if restore is None else f"pairvol {restore.command}",
             can_continue_restore=restore is None or restore.can_continue,
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
-            backup=config.backup or "",
             is_managed=config.is_managed,
             missing_backup=self._find_missing_backup(config, group),
             quorum_hosts=self._list_quorum_hosts(config.lun) if is_won_by_claim else (),

@@ -507,9 +507,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             self.update_visibility(volume)
 
     def update_visibility(self, volume: VolumeConfig) -> None:
-        """Show the volume's LU to hosts, or hide it if the volume is pending, is a vault's or has no LU any more."""
+        """Show the volume's LU to hosts, or hide it if the volume is pending or has no LU any more."""
         server = self._context.server
-        unit = None if volume.pending or volume.backup else self.units.get(volume.lun)
+        unit = None if volume.pending else self.units.get(volume.lun)
         self.exports.update()
         if self._visible_units.get(volume.lun) is not unit and volume.lun not in server.private_luns:
             self._visible_units.pop(volume.lun, None)

@@ -172,7 +172,6 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
         group=(settings.group or None) if volume.origin is None else None,
         write_protected=volume.is_write_protected,
         pending=volume.pending,
-        backup=volume.backup,
         needs_backup=volume.needs_backup,
     )
 

@@ -69,8 +69,6 @@ class VolumeRecord(Stored, frozen=True):
     """The change that added the volume to the catalog, or None if it has no pair."""
     pending: Pending | None = None
     is_write_protected: bool = False
-    backup: str | None = None
-    """The backup whose recovery points the volume stores, at a vault."""
     needs_backup: bool = False
     """True if the volume succeeds one that had backups, so that health warns while it has none."""
 

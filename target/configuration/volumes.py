@@ -153,9 +153,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     group: Annotated[str | None, NAME, RELOADABLE, Metavar("GROUP")] = None
     """The [group](snapshots.md#groups) of a local volume. That of a replicated volume is a key of its pair."""
     is_managed: Annotated[bool, NOT_A_KEY] = False
-    """True if the volume comes from the site record, like the next three fields, and False if it is hand-written."""
+    """True if the volume comes from the site record, like the next two fields, and False if it is hand-written."""
     pending: Annotated[Pending | None, NOT_A_KEY] = None
-    backup: Annotated[str | None, NOT_A_KEY] = None
     needs_backup: Annotated[bool, NOT_A_KEY] = False
     vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
@@ -187,14 +186,6 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         if not self.is_managed:
             raise UserError(f"volume {self.name} is defined in {self.origin.source}", fix=fix)
 
-    def check_not_in_vault(self) -> None:
-        """Raise UserError if only a vault may use and change this volume."""
-        if self.backup is not None:
-            raise UserError(
-                f"{self.backup} is a backup in this vault, and volume {self.name} stores its recovery points",
-                fix=f"for volumes with its data, run pairvol backup promote {self.backup}",
-            )
-
     @property
     def pairing_obstacle(self) -> str:
         """The reason why the volume cannot be replicated, to follow its name, or ""."""
@@ -205,7 +196,6 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             "is encrypted, and its key exists at only one site": self.encrypted,
             "has a device profile, and failover needs pairvol's own identity and commands": self.emulate is not None,
             "sets max_transfer, and both replicas must report the same limits": self.max_transfer_bytes is not None,
-            "stores recovery points, which pairvol backup promote turns into volumes": self.backup is not None,
         }
         # The arrays do not compare these fields, and multipathd selects the settings of a path by them.
         obstacles |= {f"sets {key}, and both replicas must report pairvol's own": True for key in self.inquiry_fields}

@@ -17,7 +17,6 @@ from operator import attrgetter
 
 from storage_model.errors import UserError
 from storage_model.snapshot import (
-    PointOrigin,
     RestoreIntent,
     RestoreSize,
     SnapshotExport,
@@ -38,7 +37,7 @@ log = logging.getLogger("pairvol.snapshot")
 MAX_PAUSE_SECONDS = 1.0
 """The longest time that writes are held for those in flight. After that, the snapshot fails and the writes resume."""
 DELETION_RETRY_SECONDS = 60.0
-"""The pause after a failed deletion that a schedule, a transfer or a vault has started."""
+"""The pause after a failed deletion that a schedule or a transfer has started."""
 _PAUSE_POLL_SECONDS = 0.001
 _STORED_STATES = (SnapshotState.CREATING, SnapshotState.VALID, SnapshotState.RESTORING, SnapshotState.MERGING)
 
@@ -165,9 +164,7 @@ class ArraySnapshots:
         """
         await self._stop_deletions(name)
         free_space = self._free_space and partial(self._free_space, name)
-        chain = native or SnapshotChain(
-            name, backing, store, free_space, partial(self.mark_damaged, name), self._abort_transfer
-        )
+        chain = native or SnapshotChain(name, backing, store, free_space, self._abort_transfer)
         (self._verified.add if is_verified or native else self._verified.discard)(name)
         if problem:
             await self._mark_invalid(name, [each.number for each in self.list_records(volume=name)], problem)
@@ -220,12 +217,11 @@ class ArraySnapshots:
         name: str,
         kind: SnapshotKind = SnapshotKind.USER,
         check: Callable[[], None] = lambda: None,
-        origins: Mapping[str, PointOrigin] = {},
     ) -> int:
         """Take a crash-consistent snapshot of ``volumes``, and return its number once it is durable.
 
         ``check`` runs at the snapshot point, and raises to cancel the snapshot. For a resync image, the volumes are
-        not flushed, so a power loss can remove unflushed writes from it. A recovery point has ``origins``, by volume.
+        not flushed, so a power loss can remove unflushed writes from it.
         """
         records: list[SnapshotRecord] = []
         is_flushed = kind is not SnapshotKind.RESYNC  # also for a transfer, because only a flush reports lost writes
@@ -240,10 +236,7 @@ class ArraySnapshots:
                 self._last_number = number = self._last_number + 1
                 fields = scope, name, kind, SnapshotState.CREATING, self._clock()
                 filters = [self.volumes[each] for each in volumes]
-                records = [
-                    SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes, point=origins.get(each))
-                    for each in volumes
-                ]
+                records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
                 pause_seconds = await self._take(records, check)
             if is_flushed:  # it shares unchanged regions with the volume, so they must be durable there
                 await _flush_in_turn(filters)
@@ -252,7 +245,7 @@ class ArraySnapshots:
             for record in records:
                 self._start_deletion(record)
             raise
-        level = logging.DEBUG if kind in (SnapshotKind.TRANSFER, SnapshotKind.RECOVERY_POINT) else logging.INFO
+        level = logging.DEBUG if kind is SnapshotKind.TRANSFER else logging.INFO
         log.log(level, "snapshot %s of %s: created; writes were paused for %.1f ms", name, scope, pause_seconds * 1000)
         return number
 
@@ -267,17 +260,6 @@ class ArraySnapshots:
     ) -> None:
         """Durably change the description, but not the state, of those ``records`` that still exist."""
         await self._update([(each.number, each.volume) for each in records], change)
-
-    async def mark_damaged(self, volume: str, numbers: Iterable[int]) -> None:
-        """Durably record that recovery points of ``volume`` have wrong data. They can still be exported."""
-
-        def mark(record: SnapshotRecord) -> SnapshotRecord:
-            if (origin := record.point) is None or origin.is_damaged:
-                return record
-            log.error("recovery point %s of %s: volume %s is damaged", record.name, record.scope, origin.volume)
-            return replace(record, point=replace(origin, is_damaged=True))
-
-        await self._update([(number, volume) for number in numbers], mark)
 
     def _exclude_creation(self, volumes: Iterable[str]) -> AbstractAsyncContextManager[None]:
         """Keep new snapshots of ``volumes`` waiting. Other volumes are unaffected, because this disk may be stalled."""

@@ -94,9 +94,8 @@ class SnapshotChain:
 
     Every other writer of ``base`` must call :meth:`preserve` first, unless :meth:`is_preserved` is True.
     ``free_space`` is awaited if a copy lacks space. If it returns False, the oldest snapshot is invalidated. In both
-    cases the copy is then repeated. ``mark_damaged`` durably records
-    the numbers of recovery points that have lost a region. ``on_low_space`` is called with the number of a TRANSFER
-    snapshot whose copies approach the reserve.
+    cases the copy is then repeated. ``on_low_space`` is called with the number of a TRANSFER snapshot whose copies
+    approach the reserve.
     """
 
     def __init__(
@@ -105,10 +104,8 @@ class SnapshotChain:
         base: Volume,
         store: SideFileStore,
         free_space: Callable[[], Awaitable[bool]] | None = None,
-        mark_damaged: Callable[[list[int]], Awaitable[None]] | None = None,
         on_low_space: Callable[[int], None] = lambda number: None,
     ) -> None:
-        self._mark_damaged = mark_damaged
         self._on_low_space = on_low_space
         self._free_space = free_space
         self._space_lock = Lock()
@@ -188,7 +185,7 @@ class SnapshotChain:
             for copy in dict.fromkeys(map(self._copies.__getitem__, regions)):
                 await shield(copy)
         except SpaceExhausted as error:
-            if self._restoring is not None or file.kind is SnapshotKind.RECOVERY_POINT:
+            if self._restoring is not None:
                 raise  # the snapshots matter more than this write
             async with self._space_lock:
                 if rounds != self._space_rounds:
@@ -236,7 +233,7 @@ class SnapshotChain:
         except (InTransition, InStandby, NotReady):
             raise  # the write would fail in the same way, and its host retries
         except VolumeError as error:
-            if self._restoring is not None or file.kind is SnapshotKind.RECOVERY_POINT:
+            if self._restoring is not None:
                 raise  # the snapshots matter more than this write
             if file in self._files:
                 self._drop(file, f"a copy failed: {error}")
@@ -379,24 +376,12 @@ class SnapshotChain:
             missing = _unite([source], first, end) & ~older.get_bits(first, end)
             for index, batch in enumerate(_find_batches(missing, first)):
                 await _yield_unless_first(index)
-                data = {each: await self._read_for_merge(source, older, each) for each in batch}
+                data = {each: memoryview(await source.read(each))[: older.region_bytes(each)] for each in batch}
                 if not is_freeing:
                     await self._store.check_space(len(batch) * REGION_BYTES)
                 await older.store(data)
                 for run in list_runs(batch):
                     is_freeing = is_freeing and await source.try_free(run)
-
-    async def _read_for_merge(self, source: SideFile, older: SideFile, region: int) -> Buffer | None:
-        """Return a region for ``older``. If it is damaged, mark the recovery points that share it, and return None."""
-        try:
-            return memoryview(await source.read(region))[: older.region_bytes(region)]
-        except SideFileDamaged:
-            if self._mark_damaged is None or older.kind is not SnapshotKind.RECOVERY_POINT:
-                raise
-        earlier = (each for each in reversed(self._files) if each.number < source.number)
-        sharing = takewhile(lambda each: region < each.region_count and region not in each, earlier)
-        await self._mark_damaged([each.number for each in sharing])
-        return None
 
     async def overwrite(self, number: int, regions: Mapping[int, Buffer]) -> None:
         """Change whole regions, given in ascending order, of a TRANSFER snapshot, and of nothing else.
@@ -519,7 +504,7 @@ class SnapshotChain:
                 if self._is_closed:  # the file is not damaged
                     raise
                 if self._locate(number, region) is file:  # otherwise a merge has moved the region
-                    if not isinstance(error, SideFileDamaged) or file.kind is SnapshotKind.RECOVERY_POINT:
+                    if not isinstance(error, SideFileDamaged):
                         raise  # an I/O error may be transient, and the snapshot may be the only consistent copy
                     await self.invalidate(file.number, f"a side file is damaged: {error}")
         return None

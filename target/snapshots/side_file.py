@@ -28,7 +28,6 @@ _ENTRY = Struct("<II")  # _DATA or _ZEROS, and the CRC32C of the data
 _ENTRIES_PER_SECTOR = SECTOR_BYTES // _ENTRY.size
 _DATA = 1
 _ZEROS = 2
-_DAMAGED_ENTRY = _ZEROS, 1  # its checksum is wrong for any data
 _IDENTITY = Struct("<8sQdQ")
 _MAGIC = b"PVSNAP01"
 _ZERO_REGION = bytes(REGION_BYTES)
@@ -147,18 +146,17 @@ class SideFile:
         sectors = range(self._sector_count)
         return [sectors[first : first + _SECTORS_PER_STEP] for first in sectors[::_SECTORS_PER_STEP]]
 
-    async def store(self, regions: Mapping[int, Buffer | None]) -> None:
+    async def store(self, regions: Mapping[int, Buffer]) -> None:
         """Durably add regions, given in ascending order. Concurrent calls share flushes.
 
-        A region that is stored already is replaced, but not atomically. One whose data is None reads as damaged.
+        A region that is stored already is replaced, but not atomically.
         """
-        entries = dict.fromkeys(regions, _DAMAGED_ENTRY)
-        intact = {region: data for region, data in regions.items() if data is not None}
-        for region, data in intact.items():
+        entries = {}
+        for region, data in regions.items():
             is_zeros = _ZERO_REGION.startswith(data)
             entries[region] = (_ZEROS, 0) if is_zeros else (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF))
         for run in list_runs(region for region, (kind, _) in entries.items() if kind == _DATA):
-            data = intact[run.start] if len(run) == 1 else b"".join(map(intact.__getitem__, run))
+            data = regions[run.start] if len(run) == 1 else b"".join(map(regions.__getitem__, run))
             await self.file.write(self._data_at + run.start * REGION_BYTES, data)  # if it is long, in a worker thread
         async with self._lock:
             await self._write_entries(entries)

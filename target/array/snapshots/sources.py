@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from storage_model.errors import UserError
-from storage_model.snapshot import PointRestore, SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import PointRestore, SnapshotRecord, SnapshotState
 from target.array.volumes import ServedVolumes
 
 log = logging.getLogger("pairvol.snapshot")
@@ -111,8 +111,6 @@ class SnapshotSource(RestoreSource):
     def check(self) -> None:
         first = self.records[0]
         names = f"{first.scope} {first.name}"
-        if first.kind is SnapshotKind.RECOVERY_POINT:
-            raise UserError(f"{first.name} is a recovery point", fix=f"run pairvol backup promote {names}")
         if first.kind.is_temporary:
             raise UserError(
                 f"{first.name} is a resync image, which only pairvol pair takeover --force restores",

@@ -199,8 +199,7 @@ def _format_removed(result: VolumeRemoveResult) -> str:
 def _describe_state(volume: ListedVolume) -> str:
     if volume.pending:
         return "being removed" if volume.pending == "remove" else "being added"
-    unpaired = "stores recovery points" if volume.backup else "not replicated"
-    return "offline" if volume.is_offline else volume.pair_state or unpaired
+    return "offline" if volume.is_offline else volume.pair_state or "not replicated"
 
 
 def _format_used(volume: ListedVolume) -> str:
@@ -216,9 +215,9 @@ def _format_list(result: VolumeListResult) -> str:
             str(each.lun),
             format_bytes(each.size_bytes),
             _format_used(each),
-            "vault" if each.backup else each.mode,
-            each.backup or each.group or "-",
-            "-" if each.backup else each.wwid,
+            each.mode,
+            each.group or "-",
+            each.wwid,
             _describe_state(each),
         )
         for each in result.volumes

@@ -166,7 +166,6 @@ def _check_can_schedule(
     array = context.array
     find_volumes(array, name)  # for its advice on an unknown name
     members = list_members(array, name)
-    members[0].config.check_not_in_vault()
     is_local = array.peer is not None and all(each.pair is None for each in members)
     if is_local and name in schedules and schedules[name].site != array.config.serial:
         problem = f"a volume {name} at {array.config.peer_site_name} has this schedule"
@@ -279,7 +278,7 @@ def _lacks_backup(context: Context, name: str) -> bool:
     members = find_served(context.array, name)
     backups = context.catalog.version.catalog.backups
     backed_up = [each for other in backups for each in find_served(context.array, other)]
-    return bool(members) and not any(each in backed_up or each.config.backup for each in members)
+    return bool(members) and not any(each in backed_up for each in members)
 
 
 @handles(BACKUP_RUN)

@@ -48,7 +48,7 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
     """Return the description of a snapshot, given its records."""
     first = records[0]
     states = {each.state for each in records}
-    problem = next((f"volume {each.source_volume}: {each.problem}" for each in records if each.problem), None)
+    problem = next((f"volume {each.volume}: {each.problem}" for each in records if each.problem), None)
     if any(each.is_restore_failed for each in records):
         problem = f"{problem} (the volumes are half restored)"
     return SnapshotInfo(
@@ -61,7 +61,7 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
         problem=problem,
         used_bytes=sum(map(array.snapshots.get_used_bytes, records)),
         exported_to=next((each.export.host for each in records if each.export), None),
-        volumes=tuple(each.source_volume for each in records),
+        volumes=tuple(each.volume for each in records),
     )
 
 

@@ -132,9 +132,6 @@ def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:
 def _summarize_volume(view: VolumeView) -> VolumeHealth:
     volume = view.volume
     status = view.status
-    if volume.backup:
-        state = "offline" if volume.service is Service.OFFLINE else "stores recovery points"
-        return VolumeHealth(volume.name, volume.lun, volume.size_bytes, "vault", "", volume.backup, (), state)
     if status is None:
         state = "offline" if volume.service is Service.OFFLINE else "not replicated"
         return VolumeHealth(

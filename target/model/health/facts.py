@@ -135,8 +135,6 @@ class VolumeFacts(Message, frozen=True):
     """Those ``hosts`` that the connected peer has lacked for longer than a login or a reconnection takes."""
     has_taken_over: bool = False
     """True from a takeover without the peer until the next resync."""
-    backup: str = ""
-    """The backup whose recovery points the volume stores, at a vault."""
     missing_backup: str = ""
     """The volume's group or else its name, if it ``needs_backup`` and has none."""
     quorum_hosts: tuple[QuorumHost, ...] = ()
@@ -247,7 +245,7 @@ class CertificateFacts(Message, frozen=True):
 
 
 class SnapshotFacts(Message, frozen=True):
-    """A snapshot, resync image or recovery point of ``scope``, which is a volume, pair or group."""
+    """A snapshot or resync image of ``scope``, which is a volume, pair or group."""
 
     scope: str
     name: str
@@ -263,7 +261,6 @@ class SnapshotFacts(Message, frozen=True):
     is_restore_failed: bool = False
     """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
     volumes: tuple[str, ...] = ()
-    is_recovery_point: bool = False
 
 
 class DamagedBackup(Message, frozen=True):

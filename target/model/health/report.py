@@ -167,7 +167,7 @@ class VolumeHealth(Message, frozen=True):
     lun: int
     size_bytes: int
     kind: str
-    """One of "local", "active/passive", "active/active", "quorum disk" and "vault", which has no ``service``."""
+    """One of "local", "active/passive", "active/active" and "quorum disk"."""
     pair: str
     group: str
     service: tuple[Service, ...]

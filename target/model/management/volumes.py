@@ -132,8 +132,6 @@ class ListedVolume(VolumeSummary, frozen=True, kw_only=True):
     reserved_by: tuple[str, ...]
     used_bytes: int | None
     """The space that the backing store has allocated, or None if it cannot tell."""
-    backup: str | None = None
-    """The backup whose recovery points the volume stores, at a vault."""
 
 
 class VolumeListResult(Message, frozen=True):

@@ -238,13 +238,12 @@ async def list_volumes(context: Context, request: Request) -> VolumeListResult:
             row = ListedVolume(
                 **asdict(summarize_volume(volume.name, facts)),
                 file=facts.location,
-                urls=() if volume.backup else facts.urls,
+                urls=facts.urls,
                 pending="" if facts.pending is None else facts.pending.value,
                 is_offline=facts.is_offline,
                 pair_state=facts.pair_state,
                 reserved_by=facts.reserved_by,
                 used_bytes=served.get_used_bytes(volume.name),
-                backup=volume.backup,
             )
             rows.append(row)
     return VolumeListResult(context.site, tuple(rows))

@@ -194,7 +194,6 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
     if name in pairs:
         return volumes[pairs[name].volume], pairs[name]
     if name in volumes:
-        volumes[name].check_not_in_vault()
         raise UserError(
             f"volume {name} is not replicated, so it has no second copy to rebuild from",
             fix=f"replicate it first with pairvol volume set {name} --active-passive",
