@@ -137,6 +137,8 @@ class FrameType(IntEnum):
     """A host has reset the logical unit or changed its parameters. Answered once the receiver has applied that."""
     UNIT_STATE = 37
     """Notification of the logical unit's parameters at the sender, sent when the replicas connect."""
+    ATTACHMENTS = 57
+    """Notification of the hosts that are attached to the sender's replica. Payload: ``AttachmentReport``."""
     FORWARD = 38
     """A host command other than WRITE, forwarded to an active/active P-VOL's array, with ``heartbeat_ack`` and
     ``data_in_length``. Payload and answer: ``forward_frames``.

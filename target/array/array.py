@@ -40,7 +40,7 @@ from target.replication.witness.registers import WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.state.lun_identity_store import LunIdentityStore
+from target.state.attachment_store import AttachmentStore
 from target.state.metadata_store import MetadataStore
 from target.volumes.shutdown import flush_all, run_unless_stalled
 
@@ -95,8 +95,8 @@ class Array:
             self.remote.create_peer(config.remote_copy, secrets.link)
             if witness is not None:
                 self.remote.set_witness(witness, config.witness)
-        identities = self.server.lun_identities
-        self._lun_identity_store = LunIdentityStore(storage.metadata, identities) if storage.is_durable else None
+        attachments = self.server.attachments
+        self._attachment_store = AttachmentStore(storage.metadata, attachments) if storage.is_durable else None
         access = AccessControl(random_bytes=os.urandom)
         access.rules = secrets.access_rules
         access.discovery = secrets.discovery_rule
@@ -165,7 +165,7 @@ class Array:
 
     def list_initiators(self, lun: int) -> list[str]:
         """Return the initiator name of each session that has used or identified ``lun``, and can still see it."""
-        nexuses = self.server.lun_identities.list_users(self.units[lun])
+        nexuses = self.server.attachments.list_users(self.units[lun])
         return [nexus.initiator_name for nexus in nexuses if lun in self.server.visible_units(nexus)]
 
     def is_health_due(self, number: int) -> bool:
@@ -266,8 +266,8 @@ class Array:
             await self.events.stop()
         if await self.volumes.close(has_crashed=self._has_crashed) and not self._has_crashed:
             self.metadata.record_clean_shutdown()
-        if self._lun_identity_store is not None:
-            await self._lun_identity_store.stop()
+        if self._attachment_store is not None:
+            await self._attachment_store.stop()
         await self.history.close()
         self.storage.close()
 

@@ -23,7 +23,6 @@ from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
@@ -448,7 +447,7 @@ class HealthMonitor:
             mismatch=mismatch,
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
-            stale_lun_sessions=_count_stale_hosts(unit),
+            stale_hosts=tuple(sorted({nexus.initiator_name for nexus in unit.stale_nexuses})),
             unfinished_command=None
             if config.pending is None or config.pending in RESTORING or has_catalog_problem
             else config.pending.command,
@@ -480,7 +479,7 @@ class HealthMonitor:
         is_forwarding = volume.control.replica.role is PairRole.S_VOL and facts.service is Service.READ_WRITE
         if is_forwarding and at_peer is not None and at_peer.cause_kind is CauseKind.RESTORE:
             facts = replace(facts, service=Service.REFUSED, cause=f"{at_peer.cause} at the other site")
-        hosts = set(self._list_initiators(facts.lun)) - {ADMIN_INITIATOR_NAME}
+        hosts = set(self._list_initiators(facts.lun))
         if not hosts:
             return facts
         is_in_sync = volume.control.replica.state is PairState.PAIR
@@ -544,11 +543,6 @@ def _describe_rule(rule: AccessRule) -> AccessFacts:
 
 def _is_blocked(volume: ServedVolume) -> bool:
     return volume.is_stalled or (volume.control is not None and volume.control.replica.watched_disk.is_slow)
-
-
-def _count_stale_hosts(unit: LogicalUnit) -> int:
-    """Count the sessions with a stale LUN mapping, except those of shims, whose pair control is not affected."""
-    return sum(not is_shim_name(nexus.initiator_name) for nexus in unit.stale_nexuses)
 
 
 def _get_service(replica: Replica) -> Service:

@@ -146,7 +146,7 @@ class ServedVolume:
         try:
             volume = cls(context, config, backend, snapshot_filter, side_files, was_replica=stored is not None)
             if has_changed and stored is None and volume._is_old_data_known():
-                log.warning("volume %s: %s; it gets a new WWID, and its hosts must rescan", config.name, problem)
+                log.warning("volume %s: %s; it gets a new WWID, and its hosts must be reattached", config.name, problem)
                 await volume.set_wwid(generate_volume_id())
             return volume
         except BaseException:
@@ -155,9 +155,9 @@ class ServedVolume:
 
     def _is_old_data_known(self) -> bool:
         """Return True if the volume has snapshots, or a host has not logged out since it used the volume."""
-        identities = self._context.server.lun_identities
+        attachments = self._context.server.attachments
         records = self._context.snapshots.list_records(volume=self.name)
-        return bool(records or identities.list_users(self.unit) or identities.list_lost_users(self.unit))
+        return bool(records or attachments.list_users(self.unit) or attachments.list_lost_users(self.unit))
 
     def _make_unit(self) -> LogicalUnit:
         """Return the unpaired LU with its persistent reservations. It accepts APTPL only if they can persist."""
@@ -331,7 +331,7 @@ class ServedVolume:
         log.info("volume %s has grown to %d bytes", self.name, size_bytes)
 
     async def set_wwid(self, wwid: str) -> None:
-        """Durably start a new data generation: hosts that know the old WWID must rescan. Raises MediumFailure."""
+        """Durably start a new data generation: the hosts of the old WWID become stale. Raises MediumFailure."""
         if self.pair is not None and await self.pair.try_set_wwid(wwid):
             return
         await self._context.storage.metadata.save_wwid(self.backend.volume_id, wwid)

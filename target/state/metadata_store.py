@@ -20,7 +20,6 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from storage_model.errors import UserError
 from storage_model.formats import decode_json, encode_json
-from storage_model.nexus import ITNexus
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairState
@@ -33,6 +32,7 @@ from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
+from target.scsi.unit.attachments import Attachment
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.state.reserve import RESERVE_BYTES, fill_reserve, write_with_reserve
 
@@ -87,7 +87,7 @@ CREATE TABLE IF NOT EXISTS pair_reservation (
     prepared  TEXT              -- the next update, while it is in doubt
 ) STRICT;
 -- The WWID that an I_T nexus has seen at each LUN. Both columns are JSON.
-CREATE TABLE IF NOT EXISTS lun_mapping (nexus TEXT PRIMARY KEY, wwids TEXT NOT NULL) STRICT;
+CREATE TABLE IF NOT EXISTS attachment (lun INTEGER, host TEXT, record TEXT NOT NULL, PRIMARY KEY (lun, host)) STRICT;
 -- Registrations and the reservation while APTPL is set, as JSON.
 CREATE TABLE IF NOT EXISTS persistent_reservation (volume_id TEXT PRIMARY KEY, state TEXT NOT NULL) STRICT;
 -- The WWIDs of the replicas of deleted pairs, which may differ from their volume IDs.
@@ -455,27 +455,26 @@ class MetadataStore:
             values = volume_id, operation.encode()
             await self._execute(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
 
-    def load_lun_identities(self) -> list[tuple[ITNexus, dict[int, str]]]:
-        """Return each I_T nexus with the LUN-to-WWID mapping that it has seen, oldest first."""
-        rows = self._database.execute("SELECT nexus, wwids FROM lun_mapping ORDER BY rowid").fetchall()
+    def load_attachments(self) -> list[tuple[int, str, Attachment]]:
+        """Return each attachment with its LUN and its host, oldest first. Raises UserError."""
+        rows = self._database.execute("SELECT lun, host, record FROM attachment ORDER BY rowid").fetchall()
         try:
-            return [(ITNexus.decode(nexus), decode_json(dict[int, str], units)) for nexus, units in rows]
+            return [(lun, host, decode_json(Attachment, record)) for lun, host, record in rows]
         except ValueError as error:
             raise UserError(
                 f"the stored LUN mappings of hosts cannot be read: {error}",
                 fix="restore the state directory from a backup",
             ) from None
 
-    async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
-        """Durably store LUN-to-WWID mappings. An empty mapping deletes its nexus. Raises MediumFailure."""
+    async def save_attachments(self, attachments: Mapping[tuple[int, str], Attachment | None]) -> None:
+        """Durably store attachments, by LUN and host. None deletes one. Raises MediumFailure."""
         statements: list[_Statement] = []
-        for nexus, units in known.items():
-            key = nexus.encode()
-            wwids = encode_json(units).decode()
-            if units:
-                statements.append(("INSERT OR REPLACE INTO lun_mapping VALUES (?, ?)", (key, wwids)))
+        for (lun, host), attachment in attachments.items():
+            if attachment is None:
+                statements.append(("DELETE FROM attachment WHERE lun = ? AND host = ?", (lun, host)))
             else:
-                statements.append(("DELETE FROM lun_mapping WHERE nexus = ?", (key,)))
+                values = (lun, host, encode_json(attachment).decode())
+                statements.append(("INSERT OR REPLACE INTO attachment VALUES (?, ?, ?)", values))
         await self._execute_all("the LUN mappings of hosts", statements)
 
     def load_pair(self, name: str) -> PairRecord:

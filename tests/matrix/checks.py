@@ -7,12 +7,15 @@ from tests.matrix.installation import Installation, Property, Snapshot, Volume
 
 async def check_data(installation: Installation, volume: Volume, *, may_change_wwid: bool = False) -> None:
     """Check the WWID and the data on each active path. The host adopts an announced WWID."""
+    is_announced = may_change_wwid or (volume is installation.db and installation.confirmed)
+    if is_announced:
+        await _reattach(installation, volume)
     found = {site: await volume.host.find_path(site, volume.lun) for site in installation.running_sites}
     paths = {site: path for site, path in found.items() if path is not None}
     wwids = [path.wwid for path in paths.values()]
     active = [path.wwid for path in paths.values() if path.is_active]
     if active and volume.wwid not in active:
-        if may_change_wwid or (volume is installation.db and installation.confirmed):
+        if is_announced:
             volume.wwid = active[0]
         elif len(found) == 2:  # otherwise the site that is down may still have the known WWID
             text = f"the WWID of {volume.name} has changed without a warning"
@@ -21,6 +24,13 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
         if path.is_active and path.wwid == volume.wwid and (labels := await volume.host.read(site, volume.lun)):
             difference = volume.contents.describe_difference(labels)
             installation.check(not difference, Property.NO_LOSS, f"{volume.name} at {site.site}: {difference}")
+
+
+async def _reattach(installation: Installation, volume: Volume) -> None:
+    """Reattach the host at each site that lists the LUN, but rejects the host there."""
+    for site in installation.running_sites:
+        if await volume.host.is_rejected(site, volume.lun):
+            await installation.cli(site, f"host reattach {volume.host.iqn} --volume {volume.name} --force")
 
 
 async def _is_owned_without_shim(installation: Installation, volume: Volume) -> bool:

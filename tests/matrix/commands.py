@@ -438,6 +438,7 @@ INVOCATIONS = [
     Invocation(
         "host-remove", f"host remove {_NODE}", _not(_is_mapped), takes_disk=True, needed_in=("healthy", "peer-down")
     ),
+    Invocation("host-reattach", f"host reattach {_NODE}", kinds=_ONE_KIND, needed_in=("healthy", "peer-down")),
     Invocation("host-unmap", f"host remove {_NODE} --volume db", _not(_is_mapped), takes_disk=True),
     Invocation("site-replace", "site replace {peer}", needed_in=()),
     Invocation("site-remove", "site remove {peer}", kinds=_ONE_KIND, needed_in=()),

@@ -9,6 +9,7 @@ from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
+from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 
 REGION_BYTES = 64 << 10
@@ -20,6 +21,7 @@ FOREIGN = "foreign"
 """The label of the data on a disk that belongs to another system."""
 GOOD = "GOOD"
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT.name
+_NOT_SUPPORTED = str(SenseData(SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED))
 _BLOCKS_PER_REGION = REGION_BYTES // 512
 _LABEL_BYTES = 32
 _TIMEOUT_SECONDS = 5.0
@@ -114,6 +116,12 @@ class Host:
             return await report_luns(await self._connect(site), _TIMEOUT_SECONDS)
         self.disconnect([site])
         return []
+
+    async def is_rejected(self, site: ManagedSite, lun: int) -> bool:
+        """Return True if the host sees ``lun``, but is attached to an earlier disk there."""
+        if lun not in await self.list_luns(site):
+            return False
+        return (await self.send(site, lun, bytes(6)))[0] == _NOT_SUPPORTED
 
     async def find_path(self, site: ManagedSite, lun: int) -> Path | None:
         """Rescan the site, and return the path to ``lun``, or None if the host does not see it."""

@@ -196,7 +196,7 @@ class SimulatedArray:
         return self.disk.device.fault_count + self.state.device.fault_count
 
     def new_volume_id(self) -> str:
-        """Return the ID for a new volume. It is empty for active/passive pairs, whose hosts never rescan."""
+        """Return the ID for a new volume. It is empty for active/passive pairs, whose hosts are never reattached."""
         return f"{self._network.random.getrandbits(128):032x}" if self.features.is_active_active else ""
 
     def start(self) -> None:
@@ -252,6 +252,15 @@ class SimulatedArray:
             journal.note(self.name, "has reloaded")
             self._applied = None if array.volumes.offline.volume_names else config
         self._is_reloading = False
+
+    def reattach(self, host: str, lun: int) -> None:
+        """Act as the operator who confirms that ``host`` has dropped the earlier disk at ``lun``."""
+
+        async def admit(array: Array) -> None:
+            if (unit := array.units.get(lun)) is not None:
+                array.server.reattach(unit, host)
+
+        self.run_in_array(admit)
 
     def run_in_array(self, command: Callable[[Array], Coroutine[None, None, None]]) -> None:
         """Start ``command`` in the array's process, unless the array is down, starting or stopping."""

@@ -155,13 +155,13 @@ class SnapshotExports:
         """Return True if the host of a snapshot's export is logged in, and has found the LU."""
         if record.export is None or not self.is_served(record):
             return False
-        return bool(self._server.lun_identities.list_users(self._units[record.export.lun]))
+        return bool(self._server.attachments.list_users(self._units[record.export.lun]))
 
     def choose_luns(self, count: int, host: str, avoided: Collection[int]) -> list[int]:
         """Return ``count`` low, ascending LUNs that are free. Raises UserError.
 
-        The ``avoided`` LUNs are a second choice. The last are those at which ``host`` remembers a disk, because a
-        rescan does not make Linux accept another disk there.
+        The ``avoided`` LUNs are a second choice. The last are those at which ``host`` remembers a disk, because an
+        operator must then reattach it.
         """
         used = {*self.list_luns(), *self._volume_units, *chain.from_iterable(self._changing.values())}
         free = [lun for lun in range(1, HIGHEST_EXPORT_LUN + 1) if lun not in used]
@@ -170,7 +170,7 @@ class SnapshotExports:
                 f"the export needs {count} free LUNs up to {HIGHEST_EXPORT_LUN}, but there are {len(free)}",
                 fix="unexport another snapshot, or remove a volume",
             )
-        known = self._server.lun_identities.list_known_luns(host)
+        known = self._server.attachments.list_known_luns(host)
         return sorted(sorted(free, key=lambda lun: (lun in known, lun in avoided))[:count])
 
     async def export(self, record: SnapshotRecord, exports: Mapping[str, SnapshotExport]) -> None:

@@ -18,6 +18,7 @@ from target.model.management.exports import (
     ExportResult,
     UnexportResult,
 )
+from target.model.management.hosts import list_replacement_steps
 from target.model.management.snapshot import (
     ABSENT,
     SNAPSHOT_CREATE,
@@ -39,9 +40,9 @@ example:
 
 _RESTORE_EPILOG = """\
 ALL WRITES SINCE THE SNAPSHOT ARE LOST, at both sites, unless you take another snapshot first. Run the command at the
-site that has the snapshot. The volumes get new WWIDs, so detach them on the hosts first, and rescan afterwards. Pairs
-are resynced from the restored replica. The reservations and all snapshots stay. After a crash, the array continues the
-restore by itself.
+site that has the snapshot. The volumes get new WWIDs, so detach them on the hosts first, and then run pairvol host
+reattach for each host. Pairs are resynced from the restored replica. The reservations and all snapshots stay. After a
+crash, the array continues the restore by itself.
 
 example:
   pairvol snapshot restore shop before-upgrade --force"""
@@ -102,16 +103,12 @@ def format_restored_volumes(result: RestoreResult, title: str) -> str:
 
 def _format_rescan(result: RestoreResult) -> Iterator[str]:
     """Yield the commands with which a Linux host replaces the devices whose WWIDs have changed."""
-    changed = {old: new for name, new in result.wwids.items() if (old := result.old_wwids.get(name, new)) != new}
-    if not changed:
+    old = {name: wwid for name, wwid in result.old_wwids.items() if result.wwids.get(name, wwid) != wwid}
+    if not old:
         return
-    yield from ("", "# On each host that still has the old devices, unmount them, and remove them as root:")
-    for old in changed:
-        yield f"multipath -f {old}"
-        paths = f"$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={old})"
-        yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
-    yield from ("", "# Then, on each host, add the new devices. Keep this order, or the host has no failover:")
-    yield from (f"multipath -a {new}" for new in changed.values())
+    yield from ("", *list_replacement_steps(old, result.stale_hosts))
+    yield "# Then, on each host, add the new devices. Keep this order, or the host has no failover:"
+    yield from (f"multipath -a {result.wwids[name]}" for name in old)
     yield "iscsiadm -m session --rescan"
 
 

@@ -64,7 +64,7 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
         for each, export in zip(records, exports.values(), strict=True)
     )
     # Without access rules, every initiator could see the live volumes, but only one that has found them is at risk.
-    known = context.array.server.lun_identities.list_known_luns(host)
+    known = context.array.server.attachments.list_known_luns(host)
     has_rules = bool(context.array.portal.access.rules)
     at_risk = [name for name, lun in _find_live_volumes(context, host, records).items() if has_rules or lun in known]
     risk = f"{host} gets a second disk with the UUIDs of its live {', '.join(at_risk)}, and may mount the wrong one"
@@ -83,9 +83,10 @@ async def _export(context: Context, request: ExportRequest) -> ExportResult:
     host = exports[first.volume].host
     is_writable = exports[first.volume].is_writable
     if first.export is None:
-        known = array.server.lun_identities.list_known_luns(host)
+        known = array.server.attachments.list_known_luns(host)
         if reused := ", ".join(str(each.lun) for each in exports.values() if each.lun in known):
-            warnings.append(f"{host} may still have an earlier disk at LUN {reused}; delete that disk before a rescan")
+            fix = f"detach it, and run pairvol host reattach {host} --force"
+            warnings.append(f"{host} may still have an earlier disk at LUN {reused}; {fix}")
         try:
             await array.volumes.exports.export(first, exports)
         except VolumeError as error:

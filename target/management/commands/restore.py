@@ -13,6 +13,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.snapshot import RestoreSize
+from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
@@ -29,12 +30,14 @@ from target.management.execution.context import Context, PeerUnavailable, Wait, 
 from target.model.health.report import list_names
 from target.model.management.command import Request
 from target.model.management.groups import Groups
+from target.model.management.hosts import list_replacement_steps
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from target.model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
 from target.pair_control.progress import measure_progress
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
+from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.store_access import StoreUnresponsive
 
 log = logging.getLogger("pairvol.management")
@@ -114,27 +117,37 @@ class RestoreOutcome:
         self._array = context.array
         self._volumes = volumes
         self._is_aborted = is_aborted
-        self._old_wwids = self._read_wwids()
+        self._old_wwids = _read_wwids(_find_units(context.array, volumes))
         self.restored_bytes = 0
         self.notes = [] if is_aborted else [loss.text for loss in plan.losses if loss.kind is LossKind.HOST_DISK]
 
     def describe(self, source: SnapshotInfo) -> RestoreResult:
         """Return the result, with the present state of the volumes."""
         pairs = self._array.restores.find_pairs(self._volumes)
+        units = _find_units(self._array, self._volumes)
+        attachments = self._array.server.attachments
+        stale_hosts = {host for unit in units.values() for host in attachments.list_stale_hosts(unit)}
         return RestoreResult(
             **asdict(source),
             notes=tuple(self.notes),
             is_aborted=self._is_aborted,
             restored_bytes=self.restored_bytes,
             pairs={each.replica.identity.name: each.replica.state_label for each in pairs.controls},
-            wwids=self._read_wwids(),
+            wwids=_read_wwids(units),
             old_wwids=self._old_wwids,
+            stale_hosts=tuple(sorted(stale_hosts)),
         )
 
-    def _read_wwids(self) -> dict[str, str]:
-        members = self._array.volumes.groups.members
-        units = {name: self._array.units.get(members[name].lun) for name in self._volumes if name in members}
-        return {name: unit.identity.linux_wwid for name, unit in units.items() if unit is not None}
+
+def _find_units(array: Array, volumes: Iterable[str]) -> dict[str, LogicalUnit]:
+    """Return the LU of each of ``volumes`` that has one, by name."""
+    members = array.volumes.groups.members
+    units = {name: array.units.get(members[name].lun) for name in volumes if name in members}
+    return {name: unit for name, unit in units.items() if unit is not None}
+
+
+def _read_wwids(units: Mapping[str, LogicalUnit]) -> dict[str, str]:
+    return {name: unit.identity.linux_wwid for name, unit in units.items()}
 
 
 def plan_abort(context: Context, subject: RestoreSubject, *, keeps_wwids: bool) -> Plan:
@@ -191,9 +204,17 @@ async def plan_rollback(
     if peer is None:
         users.insert(0, f"any at {array.config.peer_site_name}, which is not reachable")
     if users:
-        effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until they rescan"
+        effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until you reattach them"
         losses.append(Loss(LossKind.HOST_DISK, f"these hosts {effect}: {_format_hosts(users)}"))
-    return Plan(tuple(actions), tuple(losses), peer.space if peer else ())
+    host_steps = () if keeps_wwids else _list_host_steps(array, sizes)
+    return Plan(tuple(actions), tuple(losses), peer.space if peer else (), host_steps)
+
+
+def _list_host_steps(array: Array, volumes: Iterable[str]) -> tuple[str, ...]:
+    """Return the commands for the hosts that are attached to ``volumes`` at either site, if there are any."""
+    units = _find_units(array, volumes)
+    hosts = {host for unit in units.values() for host in array.server.attachments.list_hosts(unit.lun)}
+    return tuple(list_replacement_steps(_read_wwids(units), sorted(hosts))) if hosts else ()
 
 
 def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Loss]:
@@ -252,7 +273,7 @@ def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:
     hosts = {each.initiator_name for each in nexuses if not luns.isdisjoint(array.server.visible_units(each))}
     hosts.update(host for lun in luns for host in array.list_initiators(lun))
     hosts = {host for host in hosts if not is_shim_name(host)}  # a shim caches no data
-    lost = {each.initiator_name for unit in units for each in array.server.lun_identities.list_lost_users(unit)}
+    lost = {each.initiator_name for unit in units for each in array.server.attachments.list_lost_users(unit)}
     return _Hosts(
         tuple(f"{host} at {context.site}" for host in sorted(hosts - {ADMIN_INITIATOR_NAME})),
         tuple(f"{host} at {context.site} (disconnected)" for host in sorted(lost - hosts)),

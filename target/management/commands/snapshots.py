@@ -80,7 +80,8 @@ def list_abort_losses(array: Array, volumes: Sequence[str]) -> tuple[Loss, ...]:
 
 def describe_wwid_loss(pair: str) -> Loss:
     """Return the loss for the hosts of a pair that returns to the older data of the peer."""
-    return Loss(LossKind.HOST_DISK, f"the hosts of pair {pair} get older data, under a new WWID, and must rescan")
+    text = f"the hosts of pair {pair} get older data, under a new WWID, and need pairvol host reattach"
+    return Loss(LossKind.HOST_DISK, text)
 
 
 async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], Progress | str]) -> T:

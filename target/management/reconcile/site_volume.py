@@ -15,7 +15,6 @@ from pathlib import Path
 
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.options.sizes import format_exact_size
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.snapshot import SnapshotState
 from storage_model.volume import VolumeError
@@ -129,7 +128,7 @@ class SiteVolume:
 
     def list_users(self) -> list[str]:
         """Return the hosts that are logged in, may see the volume, and have used or identified it."""
-        return sorted(set(self._array.list_initiators(self.require().lun)) - {ADMIN_INITIATOR_NAME})
+        return sorted(set(self._array.list_initiators(self.require().lun)))
 
     # Creation
 

@@ -118,7 +118,8 @@ class VolumeFacts(Message, frozen=True):
     """The size that the connected peer advertises for its volume."""
     growth_problem: str = ""
     """The reason why the pair cannot grow, although both of its volumes have."""
-    stale_lun_sessions: int = 0
+    stale_hosts: tuple[str, ...] = ()
+    """The logged-in hosts that are rejected, because they are attached to an earlier disk at the LUN."""
     unfinished_command: VolumeVerb | None = None
     """The command that hides the volume from hosts."""
     image_problem: str = ""

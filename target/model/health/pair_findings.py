@@ -140,7 +140,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
         )
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
-        detail += ", and a new WWID can make the hosts at both sites rescan"
+        detail += ", and a new WWID can interrupt the hosts at both sites"
     if status.is_active_active and view.has(StatusFlag.LINK_UP) and view.volume.service is Service.READ_WRITE:
         detail += (
             f". Hosts at both sites now use the data of {status.site_of('p')}, so choosing {status.site_of('s')} also"

@@ -91,9 +91,9 @@ class PairAssembly:
         hooks = ReplicaHooks(
             is_busy=lambda: unit.operation is not None or unit.is_restoring or is_busy(replica),
             has_peer_paths=self._has_peer_paths,
-            list_hosts=lambda: server.lun_identities.list_users(unit),
-            list_stale_hosts=lambda: server.lun_identities.list_stale_initiators(unit),
-            on_stale_hosts=lambda names: server.set_stale_initiators(unit, names),
+            list_hosts=lambda: server.attachments.list_users(unit),
+            list_attachments=lambda: server.attachments.list_for_peer(unit),
+            on_peer_attachments=lambda wwids: server.set_peer_attachments(unit, wwids),
             on_changed=on_changed,
             on_access_changed=lambda: announce_changes(server, unit),
             on_wwid_changed=lambda: self._announce_wwid(unit, replica),

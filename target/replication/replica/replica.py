@@ -77,10 +77,10 @@ class ReplicaHooks:
     """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
     list_hosts: Callable[[], Collection[ITNexus]] = tuple
     """Returns the logged-in nexuses that have used or identified the volume."""
-    list_stale_hosts: Callable[[], Collection[str]] = tuple
-    """Returns the names of the initiators that know the volume's LUN only under an earlier WWID."""
-    on_stale_hosts: Callable[[Collection[str]], None] = lambda names: None
-    """Called with the peer's ``list_stale_hosts`` if this replica is empty or rolled back."""
+    list_attachments: Callable[[], dict[str, str]] = dict
+    """Returns the WWID that each host may have cached of the volume, by initiator name."""
+    on_peer_attachments: Callable[[dict[str, str]], None] = lambda wwids: None
+    """Called with the peer's ``list_attachments``, and with each later change."""
     on_changed: Callable[["Replica"], None] = lambda replica: None
     """Called after the committed epoch or the pair state has changed."""
     on_access_changed: Callable[[], None] = lambda: None

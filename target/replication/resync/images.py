@@ -128,7 +128,7 @@ class ImageRestore:
             for replica in replicas:
                 self.progress.pop(replica, None)
             self._update_pins()
-            log.warning("pair %s: resync image restored; hosts must rescan, because the WWID is new", ", ".join(names))
+            log.warning("pair %s: resync image restored; the WWID is new, so reattach the hosts", ", ".join(names))
             self._on_restored()
         self._on_ended()
 

@@ -171,7 +171,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
         was_removed=any(record.name == volume.name for record in history),
         inventory=array.remote.inventory,
         avoided_luns=(*(record.lun for record in history), *array.volumes.exports.list_luns()),
-        known_luns=tuple(array.server.lun_identities.list_known_luns()),
+        known_luns=tuple(array.server.attachments.list_known_luns()),
         volumes_by_wwid={
             array.units[each.lun].identity.linux_wwid: each.name for each in config.volumes if each.lun in array.units
         },

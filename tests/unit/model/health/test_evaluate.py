@@ -302,7 +302,7 @@ def test_certificate_that_both_sites_use_is_reported_once(days: int, texts: list
 
 
 def test_slow_disk_and_stale_lun_sessions_of_the_peer_are_reported() -> None:
-    health = evaluate(peer=with_volume(BERLIN, replace(DB, disk=DiskState.SLOW, stale_lun_sessions=2)))
+    health = evaluate(peer=with_volume(BERLIN, replace(DB, disk=DiskState.SLOW, stale_hosts=("iqn.2026-11.org.a:a",))))
     assert [(each.kind, each.site) for each in health.findings] == [
         (Kind.STALE_LUN_MAPPING, "berlin"),
         (Kind.DISK_SLOW, "berlin"),
