@@ -18,6 +18,7 @@ from target.array.remote_sites import RemoteSites
 from target.array.report import build_array_report
 from target.array.snapshots.restore import Restores
 from target.array.storage import Storage
+from target.array.verify_schedule import VerifySchedule
 from target.array.volumes import ServedVolumes
 from target.checks.results import CheckResults
 from target.checks.scsi import describe_disk
@@ -115,6 +116,7 @@ class Array:
         self.server.transports.append(self.portal)
         list_hosts = partial(list_quorum_hosts, self.portal)
         self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators, list_hosts)
+        self._verify_schedule = VerifySchedule(self.volumes, storage.verifications, self._health.decode_peer_facts)
         self._management: RpcHandler = reject_call
         self._started_at = time.time()
         self._has_crashed = False
@@ -210,6 +212,7 @@ class Array:
             await self.volumes.revoke_exports(self.portal.access.rules)
             await self._listen()
             self._health.start()
+            self._verify_schedule.start()
         except BaseException as error:
             await self.history.close(error)
             await self.stop()
@@ -253,6 +256,7 @@ class Array:
         """
         self.history.make_current()
         await self._health.stop()
+        await self._verify_schedule.stop()
         await self.restores.stop()
         await self.portal.stop(gracefully=gracefully)
         for volume in list(self.volumes.values()):

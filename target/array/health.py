@@ -255,7 +255,7 @@ class HealthMonitor:
 
     def evaluate(self, luns: Collection[int] | None = None) -> Health:
         """Return the health of both sites or, for an initiator that sees only ``luns``, of those volumes."""
-        peer = self._decode_peer_facts()
+        peer = self.decode_peer_facts()
         local = self._gather(peer)
         statuses = {status.pair_name: status for status in self._list_statuses()}
         if luns is not None:
@@ -273,7 +273,8 @@ class HealthMonitor:
             protection = group.replicas.get_protection()  # once, because it examines every pair of the group
             yield from (build_pair_status(replica, protection) for replica in group.replicas.values())
 
-    def _decode_peer_facts(self) -> SiteFacts | None:
+    def decode_peer_facts(self) -> SiteFacts | None:
+        """Return the latest report of the peer, or None unless that is connected."""
         peer = self._remote.peer
         if peer is None or not peer.received_facts or not peer.link.is_up:
             return None
@@ -286,7 +287,7 @@ class HealthMonitor:
 
     def publish(self) -> None:
         """Gather this array's facts, and send them to the peer if they have changed."""
-        facts = self._gather(self._decode_peer_facts())
+        facts = self._gather(self.decode_peer_facts())
         peer = self._remote.peer
         if peer is not None and self._published != (peer, facts):
             self._published = peer, facts
@@ -445,6 +446,7 @@ class HealthMonitor:
             self._history.since(("disk", name), disk, now),
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
             mismatch=mismatch,
+            verification=self._volumes.verifications.get(pair),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_hosts=tuple(sorted({nexus.initiator_name for nexus in unit.stale_nexuses})),

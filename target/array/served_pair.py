@@ -106,6 +106,8 @@ def make_assembly(storage: Storage, server: DeviceServer, snapshots: ArraySnapsh
         run_in_thread=asyncio.to_thread,
         find_group=peer.find_group,
         on_regrouped=peer.on_regrouped,
+        is_doubted=lambda pair: storage.verifications.get(pair).doubted_at is not None,
+        end_doubt=storage.verifications.end_doubt,
     )
 
 

@@ -36,6 +36,7 @@ from storage_model.volume import VolumeError
 from target.array.backends import Backend, BackingStore, grow_to_configured_size, has_atomic_writes, is_stalled
 from target.array.emulation import list_missing_features, make_features, make_identity
 from target.array.storage import Storage
+from target.array.store_content import StoreContent, contradicts_snapshots
 from target.array.store_identity import StoreIdentity
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair, check_backing_store
@@ -111,6 +112,8 @@ class ServedVolume:
         self.side_files = side_files
         """The directory of the snapshots' side files, or None if they are in memory."""
         self.unit = self._make_unit()
+        self.content = self._watch_content()
+        """The content samples of the store, if it has any."""
         self.pair: ServedPair | None = None
         self.is_reloading = False
         """True while a reload changes the volume's pair, which then reports busy, so that it cannot be created."""
@@ -130,28 +133,42 @@ class ServedVolume:
         """Build an unpaired volume on the result of :func:`open_store`. Raises UserError or VolumeError.
 
         ``stored`` is the metadata of its ``pair``, if that has been created. The volume owns ``backend`` once
-        this returns. Call ``ClosedVolumes.clear`` before its first write.
+        this returns. Before its first write, call ``ClosedVolumes.clear`` and store the record of its ``content``.
         """
-        compare = partial(context.storage.closed_volumes.has_changed, backend.volume_id, backend.regular_file)
-        has_changed = backend.regular_file is not None and await access_store(backend.regular_file, compare)
-        if has_changed and pair and stored and _save_rolled_back(context.storage, pair, stored):
-            log.error(
-                "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
-                " host I/O until you choose the resync source (see pairvol status)",
-                pair.name,
-                backend.regular_file,
-            )
-        problem = "the volume file was modified or restored while the array did not serve it" if has_changed else ""
-        snapshot_filter, side_files = await _open_filter(context, config, backend, problem)
+        has_file_changed = await context.storage.has_file_changed(backend)
+        problem = "the volume file was modified or restored while the array did not serve it"
+        snapshot_filter, side_files = await _open_filter(context, config, backend, problem if has_file_changed else "")
         try:
             volume = cls(context, config, backend, snapshot_filter, side_files, was_replica=stored is not None)
-            if has_changed and stored is None and volume._is_old_data_known():
-                log.warning("volume %s: %s; it gets a new WWID, and its hosts must be reattached", config.name, problem)
-                await volume.set_wwid(generate_volume_id())
+            if has_file_changed:
+                await volume._on_data_changed(problem, pair, stored)
+            elif contradicts_snapshots(backend, snapshot_filter, context.snapshots, config.name):
+                problem = "the backing store was rolled back or written while the array did not serve it"
+                await volume._on_data_changed(problem, pair, stored)
+                await context.snapshots.invalidate(config.name, problem)  # last, because they are the evidence
             return volume
         except BaseException:
             await _close_filter(context, config, side_files)
             raise
+
+    async def _on_data_changed(self, problem: str, pair: PairConfig | None, stored: StoredPair | None) -> None:
+        """Durably mark a replica as rolled back, or give a local volume a new WWID. ``problem`` is the cause."""
+        if pair and stored and _save_rolled_back(self._context.storage, pair, stored):
+            log.error(
+                "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
+                " host I/O until you choose the resync source (see pairvol status)",
+                pair.name,
+                self.backend.path or self.config.remote_url,
+            )
+        elif stored is None and self._is_old_data_known():
+            log.warning("volume %s: %s; it gets a new WWID, and its hosts must be reattached", self.name, problem)
+            await self.set_wwid(generate_volume_id())
+
+    def _watch_content(self) -> StoreContent | None:
+        if self.backend.content is None:
+            return None
+        context = self._context
+        return StoreContent(self.name, self.backend, self.filter, context.snapshots, context.storage.metadata)
 
     def _is_old_data_known(self) -> bool:
         """Return True if the volume has snapshots, or a host has not logged out since it used the volume."""
@@ -292,20 +309,16 @@ class ServedVolume:
             self.unit.volume = add_write_cache(self.unit.volume)
 
     async def flush_and_stamp(self, *, should_flush: bool) -> None:
-        """Flush the store if ``should_flush``, and advance the stamp of its file. Raises VolumeError.
+        """Flush the store if ``should_flush``, and renew its content samples and its stamp. Raises VolumeError.
 
         If the flush fails, the replica has lost writes, and both arrays must know that before a resync copies from it.
         """
         if should_flush:
             await (self.store if self.control is None else self.control.replica).flush()
-        if (path := self.stamped_file) is not None and isinstance(store := self.store, FileVolume):
-            await self._context.storage.closed_volumes.stamp(self.backend.volume_id, path, store.inode)
-
-    @property
-    def stamped_file(self) -> Path | None:
-        """The volume's file, if it can have a stamp (``target.state.closed_volumes``)."""
-        can_stamp = self._context.storage.is_durable and not self.config.write_protected
-        return self.backend.regular_file if can_stamp else None
+        if self.content is not None:
+            await self.content.update()
+            if (path := self.backend.regular_file) is not None and isinstance(store := self.store, FileVolume):
+                await self._context.storage.closed_volumes.stamp(self.backend.volume_id, path, store.inode)
 
     @property
     def has_inherited_writes(self) -> bool:
@@ -360,6 +373,8 @@ class ServedVolume:
         try:
             async with guard:
                 await context.storage.closed_volumes.clear({config.name: backend.volume_id})
+                if backend.content is not None:
+                    await metadata.save_contents({backend.volume_id: backend.content.record})
                 self.filter, self.side_files = await _open_filter(
                     context, config, backend, "the backing store of the volume was replaced"
                 )
@@ -368,6 +383,9 @@ class ServedVolume:
                 old_pair.abandon()
                 self.config = config
                 self.backend = backend
+                if self.content is not None:
+                    self.content.stop()
+                self.content = self._watch_content()
                 self.unit.identity = UnitIdentity(metadata.wwid_for(backend.volume_id))
                 self.unit.aptpl.store = VolumeReservationStore(metadata, backend.volume_id)
                 self.attach_pair(old_pair.config, array, old_pair.peer)
@@ -384,12 +402,16 @@ class ServedVolume:
         """
         context = self._context
         backend = self.backend
+        samples = None
         try:
+            samples = None if self.content is None else await self.content.read_final()
             await _close_filter(context, self.config, self.side_files)
         finally:
             await context.storage.close_backend(backend)
         if has_crashed:
             return
+        if self.content is not None:
+            await self.content.save_final(samples)
         has_snapshots = bool(context.snapshots.list_records(volume=self.name))
         # A start or reload that fails can close a replica before it has attached the pair.
         is_replica = self._was_replica if self.control is None else self.control.replica.role is not PairRole.SMPL
@@ -444,7 +466,15 @@ async def open_store(
             await identity.separate_wwid(found_id)
         elif was_served and found_id is None and backend.path is not None:  # the operator has created an empty file
             await storage.served_files.confirm(config, backend.volume_id)
+        is_known = was_served or (not is_new and bool(context.snapshots.list_records(volume=config.name)))
+        if backend.content is not None and is_known:
+            async with asyncio.timeout(OPEN_TIMEOUT_SECONDS):
+                backend = replace(backend, content=await identity.examine_content(backend))
         return replace(backend, side_files=await _open_side_files(context, config, backend, was_served=was_served))
+    except TimeoutError:
+        context.tasks.add(asyncio.create_task(close_unused_store(storage, backend)))  # it waits for the reads
+        location = backend.path or config.remote_url
+        raise StoreUnresponsive(f"{location} does not respond", fix="repair the disk, and reload") from None
     except (UserError, VolumeError):
         await close_unused_store(storage, backend)
         raise

@@ -5,6 +5,7 @@ import logging
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack, closing, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -18,16 +19,19 @@ from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, d
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
+from target.state.lost_writes import LostWrites
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.state.point_restores import PointRestores
 from target.state.reserve import fill_reserve, lending_reserve
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
+from target.state.verifications import Verifications
 from target.volumes.bitmap_file import BitmapFile
+from target.volumes.content_samples import Comparison, ContentRecord
 from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import access_store
-from target.volumes.unflushed_writes import UnflushedWrites
+from target.volumes.unflushed_writes import merge_ranges
 from target.volumes.volume_identity import write_volume_id
 
 log = logging.getLogger("pairvol.array")
@@ -46,9 +50,12 @@ class Storage:
         self.served_files = ServedFiles(metadata, base_directory(config))
         self.closed_volumes = ClosedVolumes(metadata)
         self.point_restores = PointRestores(metadata)
+        self.verifications = Verifications(metadata)
+        self.lost_writes = LostWrites(metadata)
+        for pair in metadata.load_known_pairs().values():  # its record says whether the replica has lost writes
+            self.lost_writes.forget(pair.parameters.volume)
         self.sanitize = SanitizeStore(metadata, config.background_rate)
         self._directory = directory
-        self._lost_writes: dict[Path, UnflushedWrites] = {}  # of closed files
 
     @classmethod
     def open(cls, config: ArrayConfig) -> "Storage":
@@ -79,21 +86,29 @@ class Storage:
         if config.rbd is not None and config.size_bytes is not None and not (served and served.is_configured):
             await create_image(config, array)  # but never again, because hosts would read zeros instead of their data
         backend = await open_backend(config, array, old_size_bytes, free_space)
-        if self._lost_writes and isinstance(store := backend.store, FileVolume):
-            store.unflushed = self._lost_writes.pop(store.real_path, store.unflushed)
-        return backend
+        if isinstance(backend.store, FileVolume) and not config.write_protected:
+            unflushed = backend.store.unflushed
+            unflushed.on_lost_changed = partial(self.lost_writes.update, backend.volume_id)
+            unflushed.set_lost(merge_ranges([*unflushed.lost_ranges, *self.lost_writes.get(backend.volume_id)]))
+        has_other_writers = config.write_protected or backend.gateway is not None
+        is_sampled = self.is_durable and backend.persistent_id and not has_other_writers
+        return replace(backend, content=Comparison(ContentRecord())) if is_sampled else backend
 
     async def close_backend(self, backend: Backend) -> None:
         """Close a backing store. Raises VolumeError.
 
-        The ranges that a file has lost to writeback errors still count as lost if a reload opens it again.
+        The ranges that a file has lost to writeback errors still count as lost when it is opened again.
         """
-        store = backend.store
         try:
-            await store.close()
+            await backend.store.close()
         finally:
-            if isinstance(store, FileVolume) and store.has_lost_writes:
-                self._lost_writes[store.real_path] = store.unflushed
+            await self.lost_writes.wait_until_saved()
+
+    async def has_file_changed(self, backend: Backend) -> bool:
+        """Return True if the mtime or the stamp of a regular file shows a change. Raises StoreUnresponsive."""
+        file = backend.regular_file
+        compare = partial(self.closed_volumes.has_changed, backend.volume_id, file)
+        return file is not None and await access_store(file, compare)
 
     async def open_side_files(self, config: VolumeConfig, backend: Backend) -> SideFileStore:
         """Return the storage for the side files of a volume's snapshots, not yet scanned. Raises UserError."""

@@ -3,22 +3,27 @@
 The metadata has the ID that each path had, and that of each replica. A store with another ID is *foreign*: it stays
 untouched and its volume offline until ``pairvol volume accept`` or ``volume move`` records it. A file without an ID
 is the recorded one if it still has the size and mtime with which the array closed it, as after ``tar`` or ``rsync -a``.
+
+A store with the right ID is foreign too if its content samples show that it has other data.
 """
 
 import logging
 import os
 import stat
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.volume import MediumFailure
 from target.array.backends import Backend
 from target.array.storage import Storage
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair
 from target.configuration.volumes import VolumeConfig
 from target.volumes.block_device import device_volume_id
+from target.volumes.content_samples import Comparison, ContentRecord, compare_samples
 from target.volumes.file_system import has_allocated_data
 from target.volumes.volume_identity import generate_volume_id, read_volume_id
 
@@ -36,6 +41,15 @@ class ForeignStore(UserError):
 
 class ForeignFileOfOtherSize(ForeignStore):
     """A foreign file that cannot be accepted until its size is that of the volume."""
+
+
+class ChangedStore(ForeignStore):
+    """A store with the recorded ID that has become empty, or differs from the samples of a clean close."""
+
+    def __init__(self, problem: str, volume_id: str, *, is_certain: bool, fix: str) -> None:
+        super().__init__(problem, volume_id, volume_id, fix=fix)
+        self.is_certain = is_certain
+        """False after a crash, before which hosts could have overwritten all data with zeros."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +118,36 @@ class StoreIdentity:
         is_own_image = self.volume.rbd is not None and self.volume.is_managed
         if await has_data(backend.store) if self.pair else is_own_image:
             raise self._describe(str(self.volume.remote_url), backend.volume_id, recorded[0])
+
+    async def examine_content(self, backend: Backend) -> Comparison:
+        """Compare an open store with its samples. Raises ChangedStore or VolumeError.
+
+        A file whose mtime or stamp shows a change has its own consequences, unless it is an emptied local volume.
+        """
+        record = self.storage.metadata.load_content(backend.volume_id)
+        comparison = await compare_samples(backend.store, record)
+        if not comparison.differing:
+            return comparison
+        from target.replication.resync.data_scan import has_data  # see import_deferred_modules
+
+        is_empty = False
+        with suppress(MediumFailure):  # a bad block is no hole
+            is_empty = comparison.is_zeroed and not await has_data(backend.store)
+        if (self.pair or not is_empty) and await self.storage.has_file_changed(backend):
+            return Comparison(ContentRecord())
+        if not (is_empty or record.is_closed):
+            return comparison
+        name = self.volume.name
+        location = backend.path or self.volume.remote_url
+        state = "is empty" if is_empty else "has older or other data"
+        accept = f"at {self.array.site_name}: pairvol volume accept {name}"
+        fix = "put the original back"
+        if not record.is_closed:
+            fix += f". If hosts had erased the volume, run {accept} --same-data --force"
+        elif self.pair:
+            fix += f". To let a resync overwrite it, run {accept} --force"
+        problem = f"{location} {state}: it was recreated, rolled back or written while the array did not serve it"
+        raise ChangedStore(problem, backend.volume_id, is_certain=record.is_closed, fix=fix)
 
     async def separate_wwid(self, volume_id: str) -> None:
         """Give a file that arrives with an ID a WWID of its own, if the array has a peer. Raises MediumFailure.

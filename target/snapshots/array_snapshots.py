@@ -383,7 +383,8 @@ class ArraySnapshots:
                 await marker.write(self.volumes[record.volume].backing)
         for record, chain in zip(records, chains, strict=True):
             assert record.restore is not None
-            await chain.restore(number, on_progress, record.restore.marker_offset_bytes)
+            async with self.volumes[record.volume].bypassed():
+                await chain.restore(number, on_progress, record.restore.marker_offset_bytes)
 
     async def is_half_restored(self, number: int) -> bool:
         """Return True if the attached volumes of a snapshot show that its restore has begun and has not finished."""

@@ -30,11 +30,14 @@ from storage_model.reservations.replicated import ReservationProposal, Reservati
 from storage_model.snapshot import PointRestore, SnapshotRecord
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
+from target.model.health.verification import Verification
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.attachments import Attachment
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.state.reserve import RESERVE_BYTES, fill_reserve, write_with_reserve
+from target.volumes.content_samples import ContentRecord
+from target.volumes.unflushed_writes import Range
 
 Statement = TypeVar("Statement")
 
@@ -108,6 +111,12 @@ CREATE TABLE IF NOT EXISTS closed_volume (
 ) STRICT;
 -- The stamp that each volume file is known to have reached since it was last opened.
 CREATE TABLE IF NOT EXISTS volume_stamp (volume_id TEXT PRIMARY KEY, stamp INTEGER NOT NULL) STRICT;
+-- The ContentRecord of each store that has samples, as JSON.
+CREATE TABLE IF NOT EXISTS content (volume_id TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
+-- The offset and length of the ranges that a volume file has lost to writeback errors, as JSON.
+CREATE TABLE IF NOT EXISTS lost_write (volume_id TEXT PRIMARY KEY, ranges TEXT NOT NULL) STRICT;
+-- The Verification of each pair, as JSON.
+CREATE TABLE IF NOT EXISTS verification (name TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 -- Data that is never read: it tests the disk, and reserves space.
 CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 """
@@ -664,6 +673,59 @@ class MetadataStore:
         ]
         if statements:
             await self._execute_all("the stamp of a volume file", statements)
+
+    def load_content(self, volume_id: str) -> ContentRecord:
+        """Return the samples of a store, or an empty record. Raises UserError."""
+        row = self._fetch_one("SELECT record FROM content WHERE volume_id = ?", volume_id)
+        try:
+            return ContentRecord() if row is None else ContentRecord.decode(row[0])
+        except ValueError as error:
+            raise self._unreadable_error(f"the samples of volume {volume_id}", error) from None
+
+    async def save_contents(self, records: Mapping[str, ContentRecord]) -> None:
+        """Durably store the samples of stores, by volume ID. An empty record deletes them. Raises MediumFailure."""
+        statements: list[_Statement] = [
+            ("REPLACE INTO content VALUES (?, ?)", (key, record.encode()))
+            if record.samples
+            else ("DELETE FROM content WHERE volume_id = ?", (key,))
+            for key, record in records.items()
+        ]
+        if statements:
+            await self._execute_all("the samples of a volume", statements)
+
+    def load_lost_writes(self) -> dict[str, list[Range]]:
+        """Return the ranges that were lost to writeback errors, by volume ID. Raises UserError."""
+        rows = self._fetch_all("SELECT volume_id, ranges FROM lost_write")
+        try:
+            return {key: decode_json(list[Range], ranges) for key, ranges in rows}
+        except ValueError as error:
+            raise self._unreadable_error("the list of lost writes", error) from None
+
+    async def save_lost_writes(self, changes: Mapping[str, Sequence[Range]]) -> None:
+        """Durably replace the lost ranges of stores, by volume ID. Raises MediumFailure."""
+        statements: list[_Statement] = [
+            ("REPLACE INTO lost_write VALUES (?, ?)", (key, encode_json(ranges).decode()))
+            if ranges
+            else ("DELETE FROM lost_write WHERE volume_id = ?", (key,))
+            for key, ranges in changes.items()
+        ]
+        await self._execute_all("the list of lost writes", statements)
+
+    def load_verifications(self) -> dict[str, Verification]:
+        """Return the state of verification by pair name. Raises UserError."""
+        rows = self._fetch_all("SELECT name, record FROM verification")
+        try:
+            return {name: Verification.decode(record) for name, record in rows}
+        except ValueError as error:
+            raise self._unreadable_error("the results of verifies", error) from None
+
+    async def save_verification(self, name: str, record: Verification | None) -> None:
+        """Durably store the state of verification of a pair, or delete it if None. Raises MediumFailure."""
+        what = f"the last verify of pair {name}"
+        if record is None:
+            await self._execute(what, "DELETE FROM verification WHERE name = ?", (name,))
+        else:
+            await self._execute(what, "REPLACE INTO verification VALUES (?, ?)", (name, record.encode()))
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""

@@ -26,6 +26,7 @@ from target.array.array import Array
 from target.array.backends import Backend, BackingStore
 from target.array.health import HealthMonitor
 from target.array.storage import Storage
+from target.array.verify_schedule import VerifySchedule
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_secrets
 from target.configuration.pairs import PairConfig
@@ -105,6 +106,7 @@ def substituted(random: Random) -> Iterator[None]:
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
+        (VerifySchedule, "start", lambda self: None),  # it needs the health facts
         (EventHistory, "open", lambda self, state_dir, site: None),  # its files would be real
         (GroupCommit, "enqueue", _without_merging),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),

@@ -268,9 +268,9 @@ def _format_moved(result: VolumeMoveResult) -> str:
 
 
 def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="the offline volume")
+    parser.add_argument("name", metavar="NAME", help="the offline volume, or a local one that has lost writes")
     parser.add_argument(
-        "--same-data", action="store_true", help="the file is an exact copy: keep the WWID and the snapshots"
+        "--same-data", action="store_true", help="the store has the right data: keep the WWID and the snapshots"
     )
 
 
@@ -328,7 +328,7 @@ COMMANDS = [
     VERIFY,
     array_command(
         VOLUME_ACCEPT,
-        "serve an offline volume from a different disk, or without its snapshots",
+        "serve a volume from a different disk, without its snapshots, or despite lost writes",
         _format_accepted,
         _add_accept_arguments,
         exit_status=lambda result: NOT_REACHED if result.problem else OK,

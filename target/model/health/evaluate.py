@@ -150,6 +150,7 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
         {PairRole.P_VOL: view.site, PairRole.S_VOL: view.peer}.get(status.role, ""),
         owner="" if status.owner is None else status.owner.initiator_name,
         owner_site="" if status.owner is None else status.sites.of(status.owner_serial),
+        last_verify=volume.verification.last,
     )
 
 

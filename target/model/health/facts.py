@@ -10,6 +10,7 @@ from enum import StrEnum
 from storage_model.formats import Message
 from storage_model.release import Release
 from storage_model.site_names import name_site
+from target.model.health.verification import Verification
 from target.model.management.backup import ScheduleStatus
 
 
@@ -114,6 +115,7 @@ class VolumeFacts(Message, frozen=True):
     """False if the replica lacks writes, or may lack them."""
     mismatch: str = ""
     """The setting in which the peer's volume differs, with both values."""
+    verification: Verification = Verification()
     peer_size_bytes: int | None = None
     """The size that the connected peer advertises for its volume."""
     growth_problem: str = ""

@@ -9,6 +9,7 @@ from typing import Any
 
 from storage_model.formats import Message
 from target.model.health.facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
+from target.model.health.verification import VerifyResult
 from target.model.management.backup import ScheduleStatus
 
 MAX_LISTED_NAMES = 4
@@ -54,6 +55,7 @@ class Kind(StrEnum):
     ROLLED_BACK = "rolled_back"
     UNREADABLE = "unreadable"
     MISMATCH = "mismatch"
+    VERIFY_FAILED = "verify_failed"
     INCONSISTENT = "inconsistent"
     IMAGE_RESTORE_FAILED = "image_restore_failed"
     RESYNC_IMAGE = "resync_image"
@@ -180,6 +182,8 @@ class VolumeHealth(Message, frozen=True):
     owner: str = ""
     """The initiator name of the host that owns the quorum disk, according to this array."""
     owner_site: str = ""
+    last_verify: VerifyResult | None = None
+    """The end of the pair's last verify or full copy."""
 
 
 class ScheduleSummary(Message, frozen=True):

@@ -201,7 +201,9 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
         elif volume.disk is DiskState.FAILED and not is_paired:
             detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
-            yield view.report(Kind.DISK_FAILED, f"disk failed: {site} has lost writes", detail, site=site, since=since)
+            fix = Fix(f"If you have checked the data, at {site}", f"pairvol volume accept {volume.name} --force")
+            text = f"disk failed: {site} has lost writes"
+            yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
         if volume.stale_hosts:
             hosts = list_names([shorten_name(host) for host in volume.stale_hosts])
             text = f"stale LUN mapping of {hosts} at {site}"

@@ -39,6 +39,10 @@ class PairStore(RecordStore, ReservationRecordStore, Protocol):
         ...
 
 
+async def _ignore_pair(name: str) -> None:
+    return
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PairAssembly:
     """The services that all pairs of an array share, and the construction of groups and pairs from them."""
@@ -58,6 +62,9 @@ class PairAssembly:
     """Returns the consistency group of a name and a mode (True if active/active), or None if it has no pairs."""
     on_regrouped: Callable[[], Awaitable[None]]
     """Enables failover for any new group, and advertises the pairs. It is awaited after a pair has changed groups."""
+    is_doubted: Callable[[str], bool] = lambda pair: False
+    end_doubt: Callable[[str], Awaitable[None]] = _ignore_pair
+    """With ``is_doubted``, the ``ReplicaHooks`` of these names, given the name of the pair."""
 
     def get_group(self, name: str, is_active_active: bool) -> PairGroup:
         """Return the consistency group ``name`` for pairs of one mode, which is created if it has no pairs."""
@@ -100,6 +107,8 @@ class PairAssembly:
             on_data_lost=lambda reason, is_suspected: self.snapshots.on_data_lost(
                 identity.volume_name, reason, is_suspected=is_suspected
             ),
+            is_doubted=lambda: self.is_doubted(identity.name),
+            end_doubt=lambda: self.end_doubt(identity.name),
             on_resized=unit.on_capacity_changed,
             run_in_thread=self.run_in_thread,
         )

@@ -399,6 +399,7 @@ class PairControl:
     def stop_verify(self, reason: str) -> None:
         """Abort the running verify, if there is one. The differences that it has found stay recorded."""
         if (progress := self.replica.copy.verify_progress) is not None and not progress.is_done:
+            progress.is_cancelled = True
             progress.abort_reason = progress.abort_reason or reason
 
     def set_copy_rate(self, bytes_per_second: int) -> None:

@@ -66,6 +66,10 @@ async def _ignore_data_loss(reason: str, is_suspected: bool) -> None:
     return
 
 
+async def _do_nothing() -> None:
+    return
+
+
 @dataclass(slots=True)
 class ReplicaHooks:
     """Callbacks from a replica to the array and the logical unit that contain it. The defaults do nothing."""
@@ -89,6 +93,10 @@ class ReplicaHooks:
     """Called after :attr:`Replica.wwid` has changed."""
     on_data_lost: Callable[[str, bool], Awaitable[None]] = _ignore_data_loss
     """Awaited before the replica is marked as empty or rolled back, with the reason and whether it is a suspicion."""
+    is_doubted: Callable[[], bool] = lambda: False
+    """Returns True if the store may differ from the peer outside the dirty regions, because it was missing."""
+    end_doubt: Callable[[], Awaitable[None]] = _do_nothing
+    """Awaited once all regions of such a replica are durably dirty, for a resync that overwrites it."""
     on_resized: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.size_bytes` has changed."""
     run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _run_inline

@@ -141,7 +141,8 @@ class ImageRestore:
             replicas[replica].begin(sum(length for _, length in changes))
             await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, changes))
         for replica, chain in chains.items():
-            await chain.restore(number, replicas[replica].advance)
+            async with self._snapshots.volumes[replica.identity.volume_name].bypassed():
+                await chain.restore(number, replicas[replica].advance)
 
 
 def _as_restored(records: RecordsByPair) -> RecordsByPair:

@@ -114,6 +114,7 @@ async def test_file_modified_while_the_array_was_stopped_loses_its_snapshots(tmp
 async def test_file_restored_after_a_crash_loses_its_snapshots_and_its_wwid(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
         wwid = array.units[0].identity.serial
+        await array.volumes["v"].filter.write(0, NEW)  # an empty copy would stay offline
         shutil.copy2(tmp_path / "v.img", tmp_path / "copy")
         await array.volumes["v"].filter.write(0, OLD)
         await create_snapshot(array, "v", "s")
@@ -149,6 +150,7 @@ async def test_invalidation_leaves_no_file(tmp_path: Path, number: int) -> None:
 
 async def test_copy_that_replaces_the_open_file_is_not_stamped(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
+        await array.volumes["v"].filter.write(0, NEW)  # an empty copy would stay offline
         shutil.copy2(tmp_path / "v.img", tmp_path / "copy")
         await array.volumes["v"].filter.write(0, OLD)
         await create_snapshot(array, "v", "s")
@@ -163,7 +165,7 @@ async def test_written_file_is_stamped_periodically(tmp_path: Path, monkeypatch:
     monkeypatch.setattr("target.array.volumes.STAMP_INTERVAL_SECONDS", 0.01)
     async with running(tmp_path) as array:
         stamp = read_stamp(tmp_path / "v.img")
-        modify(tmp_path / "v.img")
+        await array.units[0].volume.write(0, NEW)
         await wait_until(lambda: stamp not in array.metadata.load_stamps().values(), what="a later stamp")
         assert stamp is not None
 

@@ -27,6 +27,7 @@ from storage_model.errors import PairvolError
 from storage_model.process.locations import ADMIN_SOCKET, ISCSI_SOCKET
 from target.array.array import Array
 from target.array.health import HealthMonitor
+from target.array.verify_schedule import VerifySchedule
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.cli.arguments import parse_arguments
@@ -211,6 +212,7 @@ class World(Environment):
         start_health = HealthMonitor.start
         replacements = (
             (HealthMonitor, "start", start_health),  # with real files, it can run
+            (VerifySchedule, "start", VerifySchedule.start),
             (JoinService, "start", _do_nothing),  # it would peek at a real socket
             (link_transport, "is_loopback", lambda host: False),  # it would tune a real socket
             (listener_probe, "_probe", lambda *arguments: None),  # it would bind a real socket
