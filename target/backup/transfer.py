@@ -164,6 +164,7 @@ async def verify_points(vault: VaultAccess, points: Sequence[RecoveryPoint], cop
     ``points`` belong to one backup, oldest first. Data that they share is read once. A point that is deleted meanwhile
     is skipped.
     """
+    copier.total_bytes = sum(shape.size_bytes for point in points for shape in point.volumes)
     verified = ""
     for point in points:
         try:
@@ -185,7 +186,6 @@ async def _verify_volume(vault: VaultAccess, request: VerifyRequest, shape: Volu
 
 async def verify_point(vault: VaultAccess, point: RecoveryPoint, copier: Copier) -> RecoveryPoint:
     """Have the vault read all data of ``point``, and return it with its current damage. ``copier`` has the progress."""
-    copier.total_bytes = sum(each.size_bytes for each in point.volumes)
     await verify_points(vault, [point], copier)
     return await vault.call(LEASE, PointRequest(point.name, point.id))
 

@@ -11,9 +11,8 @@ from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.reload import Reloader
-from target.backup.copier import Copier
 from target.backup.directory import VaultDirectory
-from target.backup.transfer import verify_points
+from target.backup.scrub import Scrubber
 from target.backup.vault import Vault
 from target.management.backup.transport import VaultServer
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
@@ -25,10 +24,6 @@ from target.network.tls import create_context, read_pem
 from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.backup")
-
-SCRUB_SECONDS = 7 * 86400
-"""The time after which all data of a backup is verified again."""
-_SCRUB_POLL_SECONDS = 600.0
 
 
 class VaultService:
@@ -42,6 +37,7 @@ class VaultService:
         self._tasks = BackgroundTasks("vault")
         retention = parse_retention(settings.keep, "keep")
         self.vault = Vault(array.config.site_name, self._files, retention, time.time, lambda: secrets.token_hex(16))
+        self.scrubber = Scrubber(self.vault, time.time)
         path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
         try:
             tls = create_context(is_server=True, own=KeyPair.split(read_pem(path)))
@@ -55,7 +51,7 @@ class VaultService:
         except VolumeError as error:
             raise UserError(f"vault: {error}", fix="correct that, and start again") from None
         self.vault.resume_deletions()
-        self._tasks.add(asyncio.create_task(self._scrub_regularly()))
+        self._tasks.add(asyncio.create_task(self.scrubber.run()))
         await self._server.start(self.settings.listen)
         log.info("vault: listening at %s; keeping %s", self.settings.token.address, self.settings.keep)
 
@@ -64,22 +60,6 @@ class VaultService:
         await self._tasks.stop()
         await self.vault.stop()
         self._files.close()
-
-    async def _scrub_regularly(self) -> None:
-        while True:
-            await asyncio.sleep(_SCRUB_POLL_SECONDS)
-            for name in self.vault.list_points():
-                try:
-                    await self._scrub_if_due(name)
-                except (UserError, VolumeError) as error:
-                    log.error("vault: the scrub of %s has failed: %s", name, error)
-
-    async def _scrub_if_due(self, name: str) -> None:
-        points = self.vault.list_points().get(name)
-        if points and abs(time.time() - self.vault.find_last_scrub(name)) >= SCRUB_SECONDS:
-            await verify_points(self.vault, points, Copier())
-            log.info("vault: scrubbed the %d recovery points of %s", len(points), name)
-            await self.vault.note_scrub(name)
 
     def gather_facts(self) -> VaultFacts:
         damaged = [DamagedBackup(name, (), error) for name, error in self.vault.unreadable.items()]

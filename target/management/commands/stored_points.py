@@ -51,9 +51,8 @@ async def _list_backups(vault: VaultAccess, name: str | None) -> list[tuple[Reco
 async def _verify(context: Context, vault: VaultAccess, points: tuple[RecoveryPoint, ...]) -> list[RecoveryPoint]:
     name = points[0].name
     copier = Copier()
-    total_bytes = sum(shape.size_bytes for point in points for shape in point.volumes)
     work = verify_points(vault, points, copier)
-    await report_while(context, work, lambda: Progress(f"verifying {name}", copier.done_bytes, total_bytes))
+    await report_while(context, work, lambda: Progress(f"verifying {name}", copier.done_bytes, copier.total_bytes))
     ids = {each.id for each in points}
     return [each for each in (await vault.call(LIST, ListRequest(name))).points if each.id in ids]
 

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from unittest.mock import patch
 
@@ -12,8 +13,9 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import VolumeError
-from target.backup import copier
+from target.backup import copier, scrub
 from target.backup.copier import Copier
+from target.backup.scrub import Scrubber
 from target.backup.transfer import download
 from target.model.backup.protocol import BEGIN, COMMIT, WRITE, BeginRequest, PointRequest, RecoveryPoint, WriteRequest
 from target.model.backup.retention import Retention
@@ -97,6 +99,20 @@ async def test_damage_is_listed_durably_for_exactly_the_points_that_share_it(his
         await history.restore(history.points[-1])
     await history.restart()
     assert [bool(each.problem) for each in await history.list_points()] == [False, False, True, True]
+
+
+async def test_scheduled_scrub_finds_damage_after_a_week_and_is_not_repeated_after_a_restart(history: History) -> None:
+    async def count_reads(days: int) -> int:
+        history.clock = partial(float, history.points[0].created_at + days * 86400)
+        await history.restart()
+        history.files.read_paths.clear()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(Scrubber(history.vault, history.clock).run(), 3 * scrub.POLL_SECONDS)
+        return len(history.files.read_paths)
+
+    history.rot(fill(0, 2))
+    assert [bool(await count_reads(days)) for days in (6, 8, 14)] == [False, True, False]
+    assert [each.damaged for each in await history.list_points()] == [_REGION_2] * 4
 
 
 async def test_confirmed_restore_returns_everything_but_the_damaged_region(history: History) -> None:
