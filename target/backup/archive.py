@@ -57,6 +57,7 @@ class Archive:
         self._directory = f"{name}/points"
         self._tombstones: list[StoredPoint] = []
         self._is_loaded = False
+        self._has_files = False
         self._last_number: int | None = None  # of all packs and manifests; None until the packs have been listed
         self._open_number = 0
         self._lock = Lock()
@@ -74,7 +75,7 @@ class Archive:
 
     @property
     def is_unused(self) -> bool:
-        return not (self.manifests or self._tombstones or self._open_number or self._tasks)
+        return not (self._has_files or self.manifests or self._tasks)
 
     async def run(self, work: Callable[[], Awaitable[_T]]) -> _T:
         """Run ``work`` under the lock. A cancellation does not interrupt it, so the state matches the directory."""
@@ -133,6 +134,7 @@ class Archive:
 
     async def _load_records(self, points: Iterable[StoredPoint]) -> None:
         names = await self.files.list_names(self.name)
+        self._has_files = bool(names)
         self.policy = await self._load_record(Policy, _POLICY, names)
         damage = await self._load_record(DamageRecord, _DAMAGE, names) or DamageRecord()
         self.scrubbed_at = damage.scrubbed_at
@@ -194,6 +196,7 @@ class Archive:
         self.abandon_pack()
         last = max([await self.remove_orphans(), *(each.number for each in self._tombstones)])
         self._last_number = self._open_number = last + 1
+        self._has_files = True
         return OpenPack(self._open_number)
 
     def abandon_pack(self) -> None:
@@ -234,6 +237,9 @@ class Archive:
         """Like :meth:`delete` for all manifests, but in one durable step."""
         if self.manifests:
             await self._bury(self.manifests.copy(), _ALL_DELETED)
+        await self.remove_orphans()
+        if not self._tombstones and self._has_files:  # a transfer has ended before its first checkpoint
+            await self._remove_directories()
         self.start_collection()
 
     async def _bury(self, points: Sequence[StoredPoint], suffix: str) -> None:
@@ -335,4 +341,8 @@ class Archive:
         await self.files.remove([f"{path}.{_DELETED}", f"{path}.{_ALL_DELETED}"])
         self._tombstones.remove(tombstone)
         if is_last:
-            await self.files.remove([self._directory, self.packs.directory, self.name])
+            await self._remove_directories()
+
+    async def _remove_directories(self) -> None:
+        await self.files.remove([self._directory, self.packs.directory, self.name])
+        self._has_files = False

@@ -1,6 +1,6 @@
 """A vault's directory in a file system. [IO]
 
-Its content is untrusted: only regular files are opened, and never through a symbolic link. No file stays open.
+Its content is untrusted: a symbolic link or another special file counts as damage. No file stays open.
 """
 
 import errno
@@ -111,7 +111,7 @@ def _make_directory(path: Path) -> None:
 def _list_names(path: Path) -> list[str]:
     try:
         with os.scandir(path) as entries:
-            names = [each.name for each in islice(entries, MAX_NAMES) if not each.is_symlink()]
+            names = [each.name for each in islice(entries, MAX_NAMES)]
             if next(entries, None):
                 raise OSError(errno.EFBIG, f"it has more than {MAX_NAMES} files", str(path))
             return names

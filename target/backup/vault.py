@@ -308,7 +308,6 @@ class Vault:
             self._check_unpinned(archive.points)
             backup.drop_transfer()
             await archive.delete_all()
-            await archive.remove_orphans()
         for id in ids:
             await self._delete_point(backup, id)
 

@@ -273,6 +273,16 @@ async def test_transfer_resumes_from_its_checkpoint_after_a_power_loss(history: 
     await history.check_no_leak()
 
 
+async def test_data_of_a_first_transfer_without_a_checkpoint_can_be_deleted() -> None:
+    bench = await VaultBench().start()
+    begun = await bench.vault.call(BEGIN, BeginRequest("v", "paris", 60, (SHAPE,), {}))
+    await bench.vault.call(WRITE, WriteRequest("v", begun.id, "v", [0], fill(0, 0)))
+    await bench.restart()
+    assert bench.vault.has_data("v")
+    await bench.vault.delete("v", [])
+    assert not bench.files.contents and not bench.vault.has_data("v")
+
+
 async def test_volume_that_shrinks_and_grows_again_has_none_of_its_old_data(history: History) -> None:
     for shape in (replace(SHAPE, size_bytes=REGION_BYTES), SHAPE):
         begun = await history.vault.call(BEGIN, BeginRequest("v", "paris", 60, (shape,), {}))
