@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError
 from target.ceph.connection import ImageUnusable
 from target.ceph.rbd_volume import MAX_STATUS_OBJECTS, RbdVolume
@@ -38,14 +38,14 @@ _POLL_DUTY_DIVISOR = 20
 """A slow check, as on a large image without fast-diff, is followed by a pause of this many times its duration."""
 _RECLAIM_SECONDS = 15.0
 _RECLAIM_RETRY_SECONDS = 0.5
-"""The time for which writes to a full cluster are repeated after the resync image is dropped, and their interval."""
+"""How long writes to a full cluster are repeated after a temporary snapshot is dropped, and their interval."""
 _DIFF_OBJECTS = 256
 
 
 def format_rbd_name(record: SnapshotRecord) -> str:
     """Return the name of the RBD snapshot. The time makes it unique among gateways and reused names."""
     created_at = datetime.fromtimestamp(record.created_at, UTC)
-    name = record.name if not record.kind.is_temporary else "resync-image"
+    name = RESYNC_IMAGE_NAME if record.kind is SnapshotKind.RESYNC else record.name
     return f"{NAME_PREFIX}{name}.{created_at:%Y%m%dT%H%M%S}.{created_at.microsecond // 1000:03}Z"
 
 
@@ -330,18 +330,18 @@ class RbdSnapshots:
                     self._used_bytes[number] = used_bytes
                     self._successors[number] = successor
 
-    def _list_resync_images(self) -> list[int]:
-        return [number for number in sorted(self._valid) if self._records[number].kind is SnapshotKind.RESYNC]
+    def _list_temporary(self) -> list[int]:
+        return [number for number in sorted(self._valid) if self._records[number].kind.is_temporary]
 
     def _update_reclaim_hook(self) -> None:
-        is_needed = self._list_resync_images() or time.monotonic() < self._reclaim_until
+        is_needed = self._list_temporary() or time.monotonic() < self._reclaim_until
         self._volume.reclaim_space = self._reclaim_space if is_needed else None
 
     async def _reclaim_space(self) -> bool:
-        """Drop the resync image for a write to a full cluster. Return True while its space may still become free."""
+        """Drop the temporary snapshots for a write to a full cluster. Return True while their space may become free."""
         if self._is_restoring or self.is_pinned:
             return False
-        for number in self._list_resync_images():
+        for number in self._list_temporary():
             self._reclaim_until = time.monotonic() + _RECLAIM_SECONDS
             await self.invalidate(number, "the Ceph pool or cluster is full")
         if time.monotonic() >= self._reclaim_until:

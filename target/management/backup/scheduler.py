@@ -121,8 +121,8 @@ async def _confirm_primary(volume: ServedVolume) -> bool:
 
 def describe_source(volume: ServedVolume) -> VolumeShape:
     """Return a volume as both sites name it to the vault. Raises UserError if it cannot be backed up."""
-    if volume.config.encrypted or volume.config.rbd:
-        reason = "its key never leaves this site" if volume.config.encrypted else "it is a Ceph RBD image"
+    if volume.config.encrypted or volume.backend.gateway is not None:
+        reason = "its key never leaves this site" if volume.config.encrypted else "other gateways may write its image"
         raise UserError(
             f"volume {volume.name} cannot be sent to a vault, because {reason}",
             fix="copy it from a host, with pairvol snapshot export",
