@@ -34,7 +34,7 @@ class SnapshotKind(Enum):
     """A resync image: the last consistent state of a replica that a resync is overwriting."""
     SCHEDULED = "scheduled"
     TRANSFER = "transfer"
-    """The data of a running transfer to or from a vault. A restart deletes it."""
+    """The data of a running transfer to a vault. A restart deletes it."""
 
     @property
     def is_temporary(self) -> bool:

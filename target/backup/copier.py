@@ -8,7 +8,7 @@ from asyncio import FIRST_COMPLETED, Task, create_task, gather, wait
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from target.backup.images import Image
+from target.backup.images import Image, SourceImage
 from target.model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.replication.replica.throttle import Throttle
 
@@ -32,7 +32,7 @@ class Copier:
         """The size of all regions to compare, which the owner sets."""
         self.done_bytes = 0
 
-    async def copy(self, source: Image, target: Image, regions: DirtyBitmap) -> None:
+    async def copy(self, source: SourceImage, target: Image, regions: DirtyBitmap) -> None:
         """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile."""
 
         async def copy_batch(batch: list[int]) -> None:
@@ -47,7 +47,10 @@ class Copier:
         await self._run_batches(copy_batch, (source, target), regions)
 
     async def _run_batches(
-        self, work: Callable[[list[int]], Coroutine[None, None, None]], images: Sequence[Image], regions: DirtyBitmap
+        self,
+        work: Callable[[list[int]], Coroutine[None, None, None]],
+        images: Sequence[SourceImage],
+        regions: DirtyBitmap,
     ) -> None:
         """Run ``work`` on several batches at a time. The first error cancels the others."""
         running: dict[Task[None], int] = {}  # with the number of regions
@@ -70,7 +73,7 @@ class Copier:
                 task.cancel()
             await gather(*running, return_exceptions=True)
 
-    async def _list_batches(self, images: Sequence[Image], regions: DirtyBitmap) -> AsyncIterator[list[int]]:
+    async def _list_batches(self, images: Sequence[SourceImage], regions: DirtyBitmap) -> AsyncIterator[list[int]]:
         """Yield ``regions`` in batches, without the long holes that all ``images`` have."""
         batch: list[int] = []
         run = range(0)
@@ -86,14 +89,14 @@ class Copier:
             yield batch
 
 
-async def measure_data(image: Image, size_bytes: int) -> int:
+async def measure_data(image: SourceImage, size_bytes: int) -> int:
     """Return an upper limit for the bytes of ``image`` that are not holes."""
     regions = range(DirtyBitmap(size_bytes).region_count)
     runs = (regions[first : first + MAX_SCAN_REGIONS] for first in regions[::MAX_SCAN_REGIONS])
     return REGION_BYTES * sum([len(await _find_data([image], run)) for run in runs])
 
 
-async def _find_data(images: Sequence[Image], run: range) -> DirtyBitmap:
+async def _find_data(images: Sequence[SourceImage], run: range) -> DirtyBitmap:
     mapped = DirtyBitmap(run.stop * REGION_BYTES)
     for image in images:
         for first, end in await image.scan(run):

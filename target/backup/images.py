@@ -21,7 +21,6 @@ from target.model.backup.protocol import (
     WriteRequest,
 )
 from target.runtime.background_tasks import gather_all
-from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import VolumeSnapshots
 from target.snapshots.side_file import count_regions, list_runs, locate_run
 from target.snapshots.snapshot_volume import SnapshotVolume
@@ -33,7 +32,7 @@ _HASHED_PER_TURN = 8
 """The regions (512 KiB) that an image hashes in one iteration of the event loop, which also serves the hosts."""
 
 
-class Image(Protocol):
+class SourceImage(Protocol):
     """Data that reads as zeros beyond its end. ``regions`` ascend. The methods raise VolumeError or UserError."""
 
     async def scan(self, regions: range) -> list[tuple[int, int]]:
@@ -45,6 +44,10 @@ class Image(Protocol):
         ...
 
     async def read(self, regions: list[int]) -> bytes: ...
+
+
+class Image(SourceImage, Protocol):
+    """A ``SourceImage`` that can be the target of a copy."""
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
         """Write ``data`` to ``regions``, or deallocate them if it is None."""
@@ -136,7 +139,7 @@ class VolumeImage(_LocalImage):
 
 @dataclass(frozen=True)
 class SnapshotImage(_LocalImage):
-    """The ``Image`` of the snapshot ``number``. Only a snapshot of the kind TRANSFER can be written."""
+    """The ``SourceImage`` of the snapshot ``number``."""
 
     chain: VolumeSnapshots
     number: int
@@ -152,14 +155,6 @@ class SnapshotImage(_LocalImage):
 
     async def _block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         return await self.chain.block_status(self.number, offset_bytes, length_bytes)
-
-    async def write(self, regions: list[int], data: bytes | None) -> None:
-        assert isinstance(self.chain, SnapshotChain), "RBD volumes have no backups"
-        view = memoryview(data or bytes(len(regions) * REGION_BYTES))
-        pieces = {region: view[index * REGION_BYTES :][:REGION_BYTES] for index, region in enumerate(regions)}
-        task = asyncio.create_task(self.chain.overwrite(self.number, pieces))
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # the caller may have been cancelled
-        await asyncio.shield(task)  # it also writes to an older snapshot's file
 
 
 @dataclass(frozen=True, slots=True)

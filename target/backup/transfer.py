@@ -49,7 +49,7 @@ FULL_COMPARISON_SECONDS = 7 * 86400
 async def temporary_snapshot(
     snapshots: ArraySnapshots, volumes: Sequence[str], scope: str, check: Callable[[], None]
 ) -> AsyncIterator[int]:
-    """Yield the number of a new snapshot of the kind TRANSFER. Delete it afterwards, unless its kind has changed."""
+    """Yield the number of a new snapshot of the kind TRANSFER. Delete it afterwards."""
     number = await snapshots.create(volumes, scope, TRANSFER_NAME, SnapshotKind.TRANSFER, check)
     try:
         yield number
@@ -58,7 +58,7 @@ async def temporary_snapshot(
             f"the transfer has lost its snapshot: {error}", fix="check the free space, and see the log"
         ) from None
     finally:
-        snapshots.discard(each for each in snapshots.list_records(number=number) if each.kind.is_temporary)
+        snapshots.discard(snapshots.list_records(number=number))
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +136,7 @@ class Upload:
 async def download(
     vault: VaultAccess,
     point: RecoveryPoint,
-    targets: Mapping[str, VolumeImage | SnapshotImage],
+    targets: Mapping[str, VolumeImage],
     copier: Copier,
     *,
     accepts_damage: bool = False,

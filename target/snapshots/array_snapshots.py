@@ -255,12 +255,6 @@ class ArraySnapshots:
         name = f"{prefix}{datetime.fromtimestamp(time, UTC):%Y-%m-%dT%H:%M:%S}"
         return next(each for each in (f"{name}.{n}" if n > 1 else name for n in count(1)) if each not in taken)
 
-    async def amend(
-        self, records: Iterable[SnapshotRecord], change: Callable[[SnapshotRecord], SnapshotRecord]
-    ) -> None:
-        """Durably change the description, but not the state, of those ``records`` that still exist."""
-        await self._update([(each.number, each.volume) for each in records], change)
-
     def _exclude_creation(self, volumes: Iterable[str]) -> AbstractAsyncContextManager[None]:
         """Keep new snapshots of ``volumes`` waiting. Other volumes are unaffected, because this disk may be stalled."""
         return _hold_all(self._creation_locks, volumes)

@@ -8,7 +8,7 @@ the first side file, from its own on, that has the region. If none has it, it is
 import asyncio
 import re
 from asyncio import Lock, Semaphore, Task, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice, starmap, takewhile
 
@@ -382,24 +382,6 @@ class SnapshotChain:
                 await older.store(data)
                 for run in list_runs(batch):
                     is_freeing = is_freeing and await source.try_free(run)
-
-    async def overwrite(self, number: int, regions: Mapping[int, Buffer]) -> None:
-        """Change whole regions, given in ascending order, of a TRANSFER snapshot, and of nothing else.
-
-        The next older snapshot first gets its own copies, so it does not depend on these regions, also after a crash.
-        """
-        file = self._require(number)
-        assert file.kind is SnapshotKind.TRANSFER
-        await self._store.check_space(3 * len(regions) * REGION_BYTES, is_overlay=True)
-        await self.preserve([(each * REGION_BYTES, 1) for each in regions])  # or a host's write could copy over them
-        async with self._merge_lock:
-            if index := self._files.index(self._require(number)):
-                older = self._files[index - 1]
-                shared = [each for each in regions if each < older.region_count and each not in older]
-                await older.store(
-                    {each: await self.read(number, each * REGION_BYTES, older.region_bytes(each)) for each in shared}
-                )
-            await file.store({each: memoryview(data)[: file.region_bytes(each)] for each, data in regions.items()})
 
     async def remove(self, number: int) -> None:
         if number in self._prepared:

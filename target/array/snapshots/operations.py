@@ -45,9 +45,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
         raise UnknownName(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}", name, snapshot)
     if records[0].kind is SnapshotKind.TRANSFER and not records[0].state.is_deleted:
-        raise UserError(
-            f"{snapshot} belongs to a running backup or restore, and ends with it", fix="see pairvol backup list"
-        )
+        raise UserError(f"{snapshot} belongs to a running backup, and ends with it", fix="see pairvol backup list")
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
         raise UserError(f"several snapshots are called {snapshot}", fix=f"instead of {name}, give one of {scopes}")

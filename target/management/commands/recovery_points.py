@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from target.backup.copier import Copier
-from target.backup.images import SnapshotImage, VolumeImage
+from target.backup.images import VolumeImage
 from target.backup.transfer import download, explain_damage, verify_point
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context
@@ -53,7 +53,7 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
 
 
 async def download_point(
-    context: Context, vault: VaultAccess, point: RecoveryPoint, targets: Mapping[str, VolumeImage | SnapshotImage]
+    context: Context, vault: VaultAccess, point: RecoveryPoint, targets: Mapping[str, VolumeImage]
 ) -> RecoveryPoint:
     """Like ``download``, with progress. ``--force`` accepts damage, so the command's result must have this result."""
 

@@ -2,14 +2,13 @@
 
 from typing import Any
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.pair.dirty_bitmap import DirtyBitmap
 from target.backup import receiver, transfer, vault
 from target.backup.archive import Archive
 from target.backup.images import VolumeImage
 from target.backup.packs import Packs
 from target.model.backup.retention import Retention
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import ChangeTracker
 from tests.simulation.active_active_mutants import Method, Patch
 
@@ -60,15 +59,6 @@ def _nothing_freed(original: Method) -> Method:
     return lambda self, references: original(self, [])
 
 
-def _older_snapshot_ignored(original: Method) -> Method:
-    async def overwrite(self: Any, number: int, regions: Any) -> None:
-        await self.preserve([(each * REGION_BYTES, 1) for each in regions])
-        file = self._require(number)
-        await file.store({each: data[: file.region_bytes(each)] for each, data in regions.items()})
-
-    return overwrite
-
-
 def _newest_retained(original: Method) -> Method:
     return lambda self, *arguments: original(Retention(self.count_most(1)), *arguments)
 
@@ -84,7 +74,6 @@ BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "deletion-ignores-next-point": ((Archive, "_list_heirs", _without_heirs),),
     "deletion-ignores-previous-point": ((Archive, "_free_volume", _without_previous),),
     "deletion-keeps-data": ((Packs, "free_regions", _nothing_freed),),
-    "download-changes-older-snapshot": ((SnapshotChain, "overwrite", _older_snapshot_ignored),),
     "later-point-displaces": ((Retention, "select", _newest_retained),),
     "transfer-snapshot-kept": ((ArraySnapshots, "discard", _omitted),),
 }
