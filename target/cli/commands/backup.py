@@ -32,7 +32,7 @@ from target.model.management.backup import (
     VaultResult,
     VerifyResult,
 )
-from target.pair_control.exit_codes import OK, USER_ERROR
+from target.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
 from target.volumes.block_device import find_stable_path
 
 _ADD_EPILOG = """\
@@ -241,7 +241,7 @@ COMMANDS = [
         "have the vault read all data, and name the damaged points and blocks",
         _format_verified,
         _add_verify_arguments,
-        exit_status=lambda result: USER_ERROR if any(each.problem for each in result.points) else OK,
+        exit_status=lambda result: NOT_REACHED if any(each.problem for each in result.points) else OK,
         sites=SiteRule.ANY,
     ),
     array_command(BACKUP_DELETE, "delete recovery points at the vault", _format_deleted, _add_delete_arguments),
