@@ -81,8 +81,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
             plan += await plan_removal(site, each, name, should_erase=request.erase)
         plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
         is_replicated = not is_local and bool(replicas or entry)
-        # An absent peer may keep serving the volume, and then still needs its schedules.
-        emptied = () if is_replicated and change.absent_site else _list_emptied_names(change, name, replicas)
+        emptied = _list_emptied_names(change, name, replicas)
         plan += _plan_schedule_ends(change.catalog, emptied)
         await context.present(plan + plan_absent_peer(change, name) if is_replicated else plan)
         if is_local:
@@ -92,7 +91,9 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         elif request.erase:
             context.note("nothing was erased; if an earlier removal has kept the data, delete its store by hand")
         if emptied:
-            context.note(f"the schedules of {', '.join(emptied)} have ended")
+            is_deferred = is_replicated and change.absent_site
+            outcome = f"end when {change.absent_site} has removed the volume" if is_deferred else "have ended"
+            context.note(f"the schedules of {', '.join(emptied)} {outcome}")
     stores = (RemovedStore(site.facts.name, each.location, request.erase) for site, each in replicas)
     return VolumeRemoveResult(name, tuple(stores), change.absent_site if is_replicated else None)
 
