@@ -187,7 +187,7 @@ class ArraySnapshots:
             await volume.chain.close()
 
     async def forget(self, name: str) -> None:
-        """Delete the records of a volume that is not attached."""
+        """Delete the records of a volume that is not attached, or that is about to be removed."""
         if records := self.list_records(volume=name):
             await self._save((), records)
 

@@ -316,6 +316,12 @@ class SiteVolume:
                 await served.check_responds()
                 await self._array.snapshots.erase(self.name, "the volume was removed")
 
+    async def _forget_recovery_state(self) -> None:
+        """Delete the volume's snapshots and restore. This precedes its removal, after which nothing would resume it."""
+        await self._erase_snapshots()
+        await self._array.snapshots.forget(self.name)
+        await self._array.volumes.point_restores.delete([self.name])
+
     async def remove(self, *, should_erase: bool) -> None:
         """Remove the pending volume, its snapshots and its SMPL pair. With ``should_erase``, also delete its store."""
         array = self._array
@@ -325,9 +331,7 @@ class SiteVolume:
         erased = served.backend if should_erase and served else None
         while should_erase and not await self.try_erase():  # first, because no record of the store will remain
             log.info("volume %s: erasing its image", self.name)
-        await self._write(None, lambda config: self._erase_snapshots())
-        await array.snapshots.forget(self.name)
-        await array.volumes.point_restores.delete([self.name])
+        await self._write(None, lambda config: self._forget_recovery_state())
         if record.origin is not None:
             await delete_file(self._bitmap_path)
         if served is not None and record.store.rbd is not None:

@@ -14,6 +14,8 @@ _SCENARIOS = "tests.simulation.management.scenarios"
 REGRESSIONS = (
     "add-local/power-berlin/9",
     "remove-local/kill-berlin/8",
+    "remove-scheduled/kill-berlin/28",
+    "remove-scheduled/cut-link/1",
     "set-group/power-berlin/12",
     "move/kill-berlin/8",
     "restore-secondary/cut-link/20",
