@@ -41,7 +41,7 @@ from target.array.store_identity import StoreIdentity
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair, check_backing_store
 from target.configuration.pairs import PairConfig
-from target.configuration.volume_files import base_directory, check_not_misplaced
+from target.configuration.volume_files import base_directory, check_not_misplaced, check_not_reserved
 from target.configuration.volumes import VolumeConfig
 from target.faults.write_cache import add_write_cache
 from target.replication.replica.throttle import Throttle
@@ -119,6 +119,8 @@ class ServedVolume:
         """True while a reload changes the volume's pair, which then reports busy, so that it cannot be created."""
         self.predates_peer = False
         """True if hosts could use the volume before the array had a peer."""
+        self.has_foreign_writes = False
+        """True if its store was changed while the array did not serve it, until its backup has noted that."""
         self._was_replica = was_replica
 
     @classmethod
@@ -153,6 +155,7 @@ class ServedVolume:
 
     async def _on_data_changed(self, problem: str, pair: PairConfig | None, stored: StoredPair | None) -> None:
         """Durably mark a replica as rolled back, or give a local volume a new WWID. ``problem`` is the cause."""
+        self.has_foreign_writes = True
         if pair and stored and _save_rolled_back(self._context.storage, pair, stored):
             log.error(
                 "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
@@ -212,6 +215,18 @@ class ServedVolume:
     @property
     def name(self) -> str:
         return self.config.name
+
+    @property
+    def shared_name(self) -> str:
+        """The name that is the same at both sites. The volumes of a hand-written pair may have different names."""
+        return self.name if self.pair is None else self.pair.config.name
+
+    @property
+    def wwid(self) -> str:
+        """The WWID from which the identifiers of the LU follow."""
+        if self.control is not None:
+            return self.control.replica.wwid
+        return self._context.storage.metadata.wwid_for(self.backend.volume_id)
 
     @property
     def store(self) -> BackingStore:
@@ -519,6 +534,7 @@ def _check_file(
     served: tuple[VolumeConfig, ...],
 ) -> None:
     """Raise UserError if the file ``path`` must not be opened or created. Blocks."""
+    check_not_reserved(array, config, path)
     pair = array.find_pair(config)
     try:
         if pair is not None and pair.name in stored:

@@ -21,7 +21,8 @@ from target.backup.files import COPIES, TEMPORARY, VaultFiles, list_copies, load
 from target.backup.packs import LOST, NodeCache, OpenPack, Packs, Reference, Slot
 from target.backup.region_tree import RegionTrees
 from target.backup.stored_point import StoredPoint, parse_file_name
-from target.model.backup.records import DamageRecord, Manifest, Policy
+from target.model.backup.policy import Policy
+from target.model.backup.records import DamageRecord, Manifest
 from target.runtime.background_tasks import RunningTasks
 
 log = logging.getLogger("pairvol.backup")

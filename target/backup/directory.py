@@ -17,7 +17,7 @@ from storage_model.snapshot import compute_reserve_bytes
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.backup.files import TEMPORARY, Place
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes.file_system import PAGE_BYTES, FileExtents, punch_hole, sync_parent_directory
+from target.volumes.file_system import PAGE_BYTES, FileExtents, count_allocated_bytes, punch_hole, sync_parent_directory
 
 MAX_NAMES = 1 << 22
 """The most names in one directory. Full packs of that number would have 85 TiB."""
@@ -71,6 +71,9 @@ class VaultDirectory:
 
     async def check_space(self, length_bytes: int) -> None:
         await self._change("", partial(_check_space, self.path, length_bytes))
+
+    async def measure(self, directory: str) -> int:
+        return await self._run(directory, partial(_measure, self.path / directory))
 
     async def compute(self, work: Callable[[], _T]) -> _T:
         return await self._run("", work)
@@ -200,6 +203,15 @@ def _has_only_zeros(descriptor: int, size_bytes: int) -> bool:
     extents = FileExtents(descriptor, PAGE_BYTES).find_allocated([(0, size_bytes)])
     offsets = (at for start, end in extents for at in range(start, end, _CHUNK_BYTES))
     return all(bytes(_CHUNK_BYTES).startswith(os.pread(descriptor, _CHUNK_BYTES, at)) for at in offsets)
+
+
+def _measure(path: Path) -> int:
+    used_bytes = 0
+    for directory, _, names in os.walk(path):
+        for name in names:
+            with suppress(FileNotFoundError):  # a deletion is running
+                used_bytes += count_allocated_bytes(os.lstat(Path(directory, name)))
+    return used_bytes
 
 
 def _check_space(path: Path, length_bytes: int) -> None:

@@ -56,6 +56,10 @@ class VaultFiles(Protocol):
         """Raise SpaceExhausted unless the file system has this much space besides its reserve."""
         ...
 
+    async def measure(self, directory: str) -> int:
+        """Return the bytes that the files below ``directory`` occupy."""
+        ...
+
     async def compute(self, work: Callable[[], _T]) -> _T:
         """Run a long computation outside the event loop."""
         ...

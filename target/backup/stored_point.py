@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from itertools import count
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from target.backup.packs import HOLE
 from target.model.backup.damage import with_damage
 from target.model.backup.protocol import RecoveryPoint
 from target.model.backup.records import Manifest
@@ -99,6 +100,7 @@ class StoredPoint:
             problem="",
             provenance=request.provenance,
             every_seconds=request.every_seconds,
+            contents={name: "" if root == HOLE else root.hex() for name, root in manifest.roots.items()},
         )
         return with_damage(point, self._lost)
 

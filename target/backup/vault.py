@@ -7,7 +7,7 @@ recovery point, so an interrupted one cannot damage it.
 import logging
 import re
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -25,6 +25,8 @@ from target.backup.receiver import Receiver
 from target.backup.stored_point import StoredPoint
 from target.backup.stored_volume import StoredVolume
 from target.model.backup import protocol
+from target.model.backup.lineage import check_continues
+from target.model.backup.policy import MAX_KEPT_POINTS, Policy, Rules
 from target.model.backup.protocol import (
     BeginRequest,
     Begun,
@@ -38,15 +40,15 @@ from target.model.backup.protocol import (
     VerifyRequest,
     WriteRequest,
 )
-from target.model.backup.records import Policy
-from target.model.backup.retention import Retention
 from target.model.management.command import CommandSpec, RequestT, ResultT
 
 log = logging.getLogger("pairvol.backup")
 
 MAX_BACKUPS = 1024
-MAX_POINTS = 4096
-"""The limit for one backup, which is more than any retention keeps."""
+MAX_POINTS = MAX_KEPT_POINTS + 1024
+"""The limit for one backup. It leaves room for the points that are damaged or in use."""
+RIVAL_SECONDS = 30.0
+"""How long after its last request a transfer has precedence over one of another site with another history."""
 READ_LEASE_SECONDS = 300.0
 """How long a read keeps its recovery point from expiring, so that a restore can finish."""
 _SHORTAGE_PAUSE_FACTOR = 10
@@ -71,6 +73,17 @@ class _Backup:
     shortage: _Shortage | None = None
     leased_at: dict[str, float] = field(default_factory=dict)
     """The time of the last read of each point, by its ID."""
+    used_at: float = 0.0
+    """The time of the last request of its ``transfer``."""
+    _explained: tuple[object, list[RecoveryPoint]] = field(default_factory=lambda: (None, []))
+
+    def list_points(self, rules: Rules) -> list[RecoveryPoint]:
+        """Return its points, oldest first, each with the reason why it is kept."""
+        points = [each.describe() for each in self.archive.points]
+        policy = self.archive.policy
+        if self._explained[0] != (points, policy, rules):  # health needs them each second
+            self._explained = (points, policy, rules), (policy or Policy()).explain(points, rules)
+        return list(self._explained[1])
 
     def find_point(self, id: str) -> StoredPoint | None:
         usable = (
@@ -112,14 +125,14 @@ class Vault:
         self,
         site: str,
         files: VaultFiles,
-        retention: Retention,
+        rules: Rules,
         clock: Callable[[], float],
         new_id: Callable[[], str],
         list_pins: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._site = site
         self._files = files
-        self.retention = retention
+        self.rules = rules
         self._clock = clock
         self._new_id = new_id
         self.list_pins = list_pins
@@ -186,7 +199,7 @@ class Vault:
         return {name: points for name in sorted(self._backups) if (points := self._list_points_of(name))}
 
     def _list_points_of(self, name: str) -> list[RecoveryPoint]:
-        return [each.describe() for each in self._backups[name].archive.points] if name in self._backups else []
+        return self._backups[name].list_points(self.rules) if name in self._backups else []
 
     def has_data(self, name: str) -> bool:
         """Return True if ``name`` has a point, an unfinished transfer or an unfinished deletion."""
@@ -204,9 +217,19 @@ class Vault:
 
     def find_interval(self, name: str) -> int:
         """Return the seconds after which a successor to the newest point of ``name`` is expected, or 0."""
-        points = [each for each in self._list_points_of(name) if each.volumes]
-        is_expected = points and points[-1].id != (self.get_policy(name) or Policy()).retired_after
-        return points[-1].every_seconds if is_expected else 0
+        return (self.get_policy(name) or Policy()).find_interval(self._list_points_of(name))
+
+    def count_stored_volumes(self) -> dict[str, int]:
+        """Return each backup's share of ``MAX_STORED_VOLUMES``, by name."""
+        used = {name: each for name, each in self._backups.items() if not each.archive.is_unused}
+        return {
+            name: each.archive.volume_count + (len(each.transfer.region_counts) if each.transfer else 0)
+            for name, each in used.items()
+        }
+
+    async def measure(self, names: Iterable[str]) -> int:
+        """Return the bytes that the backups ``names`` occupy."""
+        return sum([await self._files.measure(name) for name in names])
 
     def _require_backup(self, request: PointRequest) -> _Backup:
         if (backup := self._backups.get(request.name)) is None:
@@ -226,7 +249,14 @@ class Vault:
         return leased_at is not None and abs(self._clock() - leased_at) < READ_LEASE_SECONDS
 
     async def _describe(self, request: PointRequest) -> RecoveryPoint:
-        return self._lease(request).describe()
+        return self.describe(request.name, self._lease(request).id)
+
+    def describe(self, name: str, id: str) -> RecoveryPoint:
+        """Return the present state of a point of ``name``. Raises UserError if it no longer exists."""
+        for point in self._list_points_of(name):
+            if point.id == id:
+                return point
+        raise _explain_missing(PointRequest(name, id))
 
     def _open(self, request: RegionsRequest | ScanRequest | VerifyRequest) -> StoredVolume:
         if request.volume not in (point := self._lease(request)).roots:
@@ -264,7 +294,9 @@ class Vault:
     async def retire(self, name: str) -> None:
         """Durably expect no further recovery point of ``name``, until one arrives."""
         for point in [each for each in self._list_points_of(name) if each.volumes][-1:]:
-            await self.change_policy(name, partial(replace, retired_after=point.id))
+            await self.change_policy(
+                name, partial(replace, retired_after=point.id, shortest_seconds=0, expected_seconds=0)
+            )
 
     def find_last_scrub(self, name: str) -> float:
         """Return the Unix time of the last scrub of ``name``, or else that of its oldest point."""
@@ -276,20 +308,25 @@ class Vault:
             archive = self._backups[name].archive
             archive.scrubbed_at = self._clock()
             await archive.run(archive.save_damage)
+            if archive.policy is not None:  # one of its copies may be damaged
+                await self.change_policy(name, lambda policy: policy)
 
     # Deletion
 
     async def expire(self, name: str) -> None:
-        """Delete the points of ``name`` that the retention does not keep, unless they are in use."""
+        """Delete the points of ``name`` that neither the retention nor a hold keeps, unless they are in use."""
         if (backup := self._backups.get(name)) is not None:
             await backup.archive.run(partial(self._expire, backup))
 
     async def _expire(self, backup: _Backup) -> None:
         name = backup.archive.name
-        if backup.archive.policy is None:
+        if (policy := backup.archive.policy) is None:
             return
-        for point in select_expired(self._list_points_of(name), self.retention):
-            if not (point.id in self.list_pins() or self.is_leased(name, point.id)):
+        if (updated := policy.update(self._list_points_of(name))) != policy:
+            with suppress(SpaceExhausted):  # the deletions free some
+                await backup.archive.save_policy(updated)
+        for point in self._list_points_of(name):
+            if not (point.kept or point.id in self.list_pins() or self.is_leased(name, point.id)):
                 await self._delete_point(backup, point.id)
 
     async def delete(self, name: str, ids: Collection[str]) -> None:
@@ -340,9 +377,7 @@ class Vault:
         }
 
     def _count_volumes(self) -> int:
-        backups = self._backups.values()
-        in_transfers = sum(len(each.transfer.region_counts) for each in backups if each.transfer)
-        return in_transfers + sum(each.archive.volume_count for each in backups)
+        return sum(self.count_stored_volumes().values())
 
     def _check_backup_count(self) -> None:
         if len(self._backups) >= MAX_BACKUPS:
@@ -373,8 +408,10 @@ class Vault:
 
     async def _start_transfer(self, backup: _Backup, request: BeginRequest) -> Begun:
         archive = backup.archive
+        self._check_precedence(backup, request)
         await backup.suspend_transfer()
         await archive.load()
+        check_continues(self._list_points_of(request.name), request.provenance)
         self.unreadable.pop(request.name, None)
         await archive.delete([each for each in archive.manifests if each.is_checkpoint and each.manifest is None])
         await self._expire(backup)
@@ -390,7 +427,19 @@ class Vault:
                 bases[volume] = await transfer.compare(volume, tracked)
         backup.transfer = transfer
         backup.shortage = None
+        backup.used_at = transfer.started_at
         return Begun(transfer.id, bases)
+
+    def _check_precedence(self, backup: _Backup, request: BeginRequest) -> None:
+        """Raise UserError if the other site of a split brain is sending, or each would keep interrupting the other."""
+        if (
+            not backup.archive.points
+            or backup.transfer is None
+            or (rival := backup.transfer.request).site == request.site
+        ):
+            return
+        if rival.provenance.line != request.provenance.line and abs(self._clock() - backup.used_at) < RIVAL_SECONDS:
+            raise UserError(f"{rival.site} is sending other data of {request.name}", fix="see pairvol health there")
 
     async def _use_transfer(self, request: PointRequest, work: Callable[[Receiver], Awaitable[ResultT]]) -> ResultT:
         """Run ``work`` under the lock, if the transfer of ``request`` is still the current one."""
@@ -398,6 +447,7 @@ class Vault:
 
         async def run() -> ResultT:
             transfer = self._require_transfer(backup, request)
+            backup.used_at = self._clock()
             if isinstance(request, ScanRequest | RegionsRequest) and request.volume not in transfer.region_counts:
                 raise _explain_malformed()
             try:
@@ -446,7 +496,7 @@ class Vault:
                 await self._expire(backup)
             except VolumeError as error:
                 log.error("vault: cannot delete the expired recovery points of %s: %s", point.name, error)
-            return point
+            return self.describe(point.name, point.id)
 
         return await self._use_transfer(request, commit)
 
@@ -459,18 +509,6 @@ def _dropped_on_error(backup: _Backup) -> Iterator[None]:
     except VolumeError:
         backup.drop_transfer()
         raise
-
-
-def select_expired(points: Sequence[RecoveryPoint], retention: Retention) -> list[RecoveryPoint]:
-    """Return the points of one backup that ``retention`` does not keep.
-
-    A damaged one displaces no intact one. One whose manifest is unreadable stays, because the cause may be temporary.
-    """
-    readable = [each for each in points if each.volumes]
-    retained: set[str] = set()
-    for candidates in (readable, [each for each in readable if not each.problem]):
-        retained.update(candidates[index].id for index in retention.select([each.created_at for each in candidates]))
-    return [each for each in readable if each.id not in retained]
 
 
 def explain_pin(point: RecoveryPoint, volume: str) -> UserError:

@@ -426,6 +426,9 @@ INVOCATIONS = [
     _at_vault(
         "backup-delete", "backup delete db {point}", expect=_expect_no_point, needed_in=("healthy", "vault-full")
     ),
+    _at_vault("backup-hold", "backup hold db {point}"),
+    _at_vault("backup-release", "backup release db {point}"),
+    _at_vault("backup-expect", f"backup expect db --every {RARELY}"),
     _at_vault("backup-keep", "backup vault --keep 300s", _has_new_retention, needed_in=_READABLE_VAULT),
     _at_vault("backup-rotate", "backup vault --rotate", expect=_expect_token, follow_up="backup add db {token}"),
     Invocation(

@@ -13,6 +13,7 @@ from target.backup.copier import Copier
 from target.backup.images import VolumeImage
 from target.backup.transfer import Upload, download, verify_points
 from target.backup.vault import Vault
+from target.model.backup.policy import Rules
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
 from target.model.backup.retention import Retention
 from target.snapshots.chain import SnapshotChain
@@ -80,8 +81,8 @@ class VaultBench:
 
     async def restart(self) -> None:
         """Replace the vault with one that knows only the files."""
-        retention = Retention(seconds=100)
-        self.vault = Vault("oslo", self.files, retention, lambda: self.clock(), self._ids.__next__, self.pins.copy)
+        rules = Rules(Retention(seconds=100))
+        self.vault = Vault("oslo", self.files, rules, lambda: self.clock(), self._ids.__next__, self.pins.copy)
         await self.vault.load()
         self.vault.resume_deletions()
 

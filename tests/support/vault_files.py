@@ -158,6 +158,9 @@ class FakeVaultFiles:
         if self.is_full:
             raise SpaceExhausted("only the reserve is free")
 
+    async def measure(self, directory: str) -> int:
+        return sum(len(file.data) for path, file in self._names.items() if path.startswith(f"{directory}/"))
+
     async def compute(self, work: Callable[[], _T]) -> _T:
         await self._power.step()
         return work()

@@ -18,6 +18,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
+from storage_model.pair.record import derive_wwid
+from storage_model.pair.restored_wwid import make_restored_wwid
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
 from target.array.snapshots.sources import (
@@ -322,18 +324,19 @@ class Restores:
         paired = {each.replica.identity.volume_name for each in pairs.paired}
         await pairs.mark_damaged()
         try:
-            await self._end(restore, [each for each in restore.volumes if each not in paired])
+            await self._end(restore, [each for each in restore.volumes if each not in paired], is_complete=False)
             log.warning("%s: restore aborted; the local data is a mix of two points in time", restore.label)
             await pairs.copy_from_peer(asyncio.sleep)
         finally:
             pairs.send_status()
             self._start_resync(pairs, [each for each in pairs.controls if each not in pairs.paired])
 
-    async def _end(self, restore: Restore, changed: Sequence[str]) -> None:
+    async def _end(self, restore: Restore, changed: Sequence[str], *, is_complete: bool = True) -> None:
         """Give the ``changed`` volumes their new WWIDs, end the stored restore, and make the LUs ready."""
         for name, wwid in restore.subject.list_wwids().items():
             if name in changed:
-                await self._volumes.require(name).set_wwid(wwid)
+                # A vault must not take half-restored data for a deliberate restore.
+                await self._volumes.require(name).set_wwid(wwid if is_complete else derive_wwid(wwid, 0))
         await restore.subject.end()
         self._update_readiness(restore.volumes)
 
@@ -370,7 +373,7 @@ class Restores:
             await volume.unit.volume.flush()  # an emulated write cache must not undo older writes later
         await check_hosts()
         self._volumes.check_no_operation(restore.volumes)
-        wwids = {} if keeps_wwids else {name: generate_volume_id() for name in restore.volumes}
+        wwids = {} if keeps_wwids else {name: make_restored_wwid(generate_volume_id()) for name in restore.volumes}
         await source.begin(mark_changes, wwids)
         log.warning("%s: valid -> restoring; the volumes are not ready until the restore has ended", restore.label)
 

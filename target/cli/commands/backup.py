@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
 from target.cli.array_view import format_table
@@ -16,14 +17,18 @@ from target.model.backup.protocol import RecoveryPoint
 from target.model.management.backup import (
     BACKUP_ADD,
     BACKUP_DELETE,
+    BACKUP_EXPECT,
+    BACKUP_HOLD,
     BACKUP_LIST,
     BACKUP_PROMOTE,
+    BACKUP_RELEASE,
     BACKUP_REMOVE,
     BACKUP_RESTORE,
     BACKUP_RUN,
     BACKUP_VAULT,
     BACKUP_VERIFY,
     DEFAULT_INTERVAL,
+    FIRST_SOURCE,
     LATEST,
     BackupList,
     BackupRestoreResult,
@@ -35,6 +40,7 @@ from target.model.management.backup import (
 from target.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
 from target.volumes.block_device import find_stable_path
 
+_MAX_UNIX_TIME = 2.0**37
 _ADD_EPILOG = """\
 The first transfer starts at once, and sends all data. Later ones send only the changes. Repeat the command to change a
 setting.
@@ -125,7 +131,22 @@ def _add_delete_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_vault_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keep", metavar="RETENTION", help=KEEP_HELP)
-    parser.add_argument("--rotate", action="store_true", help="revoke the token, and print a new one")
+    parser.add_argument("--hold", metavar="INTERVAL", help="how long a point from pairvol backup run is held")
+    text = "the installation that the next options concern; a new name adds one (default: the first)"
+    parser.add_argument("--source", default=FIRST_SOURCE, metavar="NAME", help=text)
+    parser.add_argument("--quota", metavar="SIZE", help="the space that its backups may use, or unlimited")
+    parser.add_argument("--rotate", action="store_true", help="revoke its token, and print a new one")
+    parser.add_argument("--revoke", action="store_true", help="revoke its token, and keep its recovery points")
+
+
+def _add_hold_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_name(parser)
+    parser.add_argument("point", metavar="POINT", help=f"a recovery point from pairvol backup list, or {LATEST}")
+
+
+def _add_expect_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_name(parser)
+    parser.add_argument("--every", required=True, metavar="INTERVAL", help="such as 5min, 1h or 1d")
 
 
 def _format_schedule(result: ScheduleResult) -> str:
@@ -136,16 +157,36 @@ def _format_schedule(result: ScheduleResult) -> str:
 
 
 def _format_point(point: RecoveryPoint) -> str:
-    return f"recovery point {point.point} of {point.name} created: {format_bytes(point.sent_bytes)} sent"
+    created = f"recovery point {point.point} of {point.name} created: {format_bytes(point.sent_bytes)} sent"
+    lacks = f"; it LACKS {', '.join(point.provenance.lacks)}" if point.provenance.lacks else ""
+    return f"{created}{lacks}; kept {_format_kept(point)}"
+
+
+def _format_kept(point: RecoveryPoint) -> str:
+    if not point.kept:
+        return "no longer (expired)"
+    if point.kept_until is None:
+        return f"without limit ({point.kept})"
+    until = datetime.fromtimestamp(min(point.kept_until, _MAX_UNIX_TIME), UTC)
+    return f"until {until:%Y-%m-%d %H:%M} ({point.kept})"
+
+
+def _format_hold(point: RecoveryPoint) -> str:
+    return f"recovery point {point.point} of {point.name} is kept {_format_kept(point)}"
+
+
+def _format_expected(result: ScheduleResult) -> str:
+    return f"{result.name}: {result.schedule.describe() if result.schedule else 'no backup is expected'}"
 
 
 def _format_list(result: BackupList) -> Iterator[str]:
-    rows = [("NAME", "RECOVERY POINT (UTC)", "AGE", "SENT", "FROM", "VAULT", "VOLUMES", "STATE")]
+    rows = [("NAME", "RECOVERY POINT (UTC)", "AGE", "SENT", "FROM", "VAULT", "VOLUMES", "KEPT", "STATE")]
     for each in result.points:
         figures = format_age(each.age_seconds), format_bytes(each.sent_bytes)
         volumes = ",".join(volume.name for volume in each.volumes)
         state = f"damaged: {each.problem}" if each.problem else "valid"
-        rows.append((each.name, each.point, *figures, each.site, each.vault, volumes, state))
+        state += f"; lacks {','.join(each.provenance.lacks)}" if each.provenance.lacks else ""
+        rows.append((each.name, each.point, *figures, each.site, each.vault, volumes, _format_kept(each), state))
     if result.points:
         yield from format_table(rows)
     elif not result.errors:
@@ -195,12 +236,15 @@ def _format_deleted(result: DeleteResult) -> str:
 
 
 def _format_vault(result: VaultResult) -> str:
-    return "\n".join(
-        (
-            f"The vault at {result.address} keeps {result.keep}. At a source, run this for each group:",
-            f"  pairvol backup add NAME {result.token}",
-        )
-    )
+    lines = [f"The vault at {result.address} keeps {result.keep}, and holds manual points for {result.hold}."]
+    for each in result.sources:
+        quota = f" of {format_bytes(each.quota_bytes)}" if each.quota_bytes else ""
+        lines.append(f"  source {each.name}: {format_bytes(each.used_bytes)}{quota}{'; revoked' * each.is_revoked}")
+    if result.token:
+        lines += [f"At source {result.source}, run this for each group:", f"  pairvol backup add NAME {result.token}"]
+    else:
+        lines.append(f"For a new token, run: pairvol backup vault --source {result.source} --rotate")
+    return "\n".join(lines)
 
 
 COMMANDS = [
@@ -246,5 +290,14 @@ COMMANDS = [
     ),
     array_command(BACKUP_DELETE, "delete recovery points at the vault", _format_deleted, _add_delete_arguments),
     array_command(BACKUP_REMOVE, "end the backups, and keep the recovery points", _format_schedule, _add_name),
-    array_command(BACKUP_VAULT, "show or change this vault's token and retention", _format_vault, _add_vault_arguments),
+    array_command(
+        BACKUP_HOLD, "keep a recovery point at the vault until it is released", _format_hold, _add_hold_arguments
+    ),
+    array_command(BACKUP_RELEASE, "end the holds on a recovery point at the vault", _format_hold, _add_hold_arguments),
+    array_command(
+        BACKUP_EXPECT, "set the interval after which the vault warns", _format_expected, _add_expect_arguments
+    ),
+    array_command(
+        BACKUP_VAULT, "show or change this vault's retention, sources and tokens", _format_vault, _add_vault_arguments
+    ),
 ]

@@ -10,6 +10,7 @@ from storage_model.volume import VolumeError
 from target.backup.directory import VaultDirectory
 from target.backup.vault import Vault
 from target.management.setup.options import DEFAULT_RETENTION
+from target.model.backup.policy import Rules
 from target.model.backup.retention import parse_retention
 from target.model.management.command import CommandSpec, RequestT, ResultT
 
@@ -46,7 +47,7 @@ class CopiedVault:
         if VAULT_DIRECTORY in names and not is_backup:
             self._files.close()
             self._files = VaultDirectory(self.path / VAULT_DIRECTORY, is_writable=False)
-        vault = Vault("directory", self._files, parse_retention(DEFAULT_RETENTION, "keep"), time.time, str)
+        vault = Vault("directory", self._files, Rules(parse_retention(DEFAULT_RETENTION, "keep")), time.time, str)
         await vault.load()
         if not vault.list_points():
             for problem in vault.unreadable.values():

@@ -8,17 +8,20 @@ periods and a jump of the clock in either direction therefore cause exactly one 
 import asyncio
 import heapq
 import logging
+import secrets
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.replica_state import DataState
+from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.array import Array
@@ -28,15 +31,17 @@ from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
 from target.backup.transfer import Upload
 from target.configuration.pairs import describe_member
+from target.management.backup.provenance import DAMAGED_STATES, Marks, describe_data, list_source_epochs, observe
 from target.management.backup.restored_volumes import settle_volumes
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.management.reconcile.site_volume import SiteVolume
 from target.management.setup.vault_settings import load_settings
+from target.model.backup.lineage import Mark, continue_line, list_newer
 from target.model.backup.periods import find_period
-from target.model.backup.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VolumeShape
-from target.model.management.backup import ScheduleKind, ScheduleStatus
+from target.model.backup.protocol import LIST, Inventory, ListRequest, Provenance, RecoveryPoint, VolumeShape
+from target.model.management.backup import NewerPoint, ScheduleKind, ScheduleStatus
 from target.model.management.catalog import (
     BACKUP,
     SCHEDULE,
@@ -64,8 +69,6 @@ SCHEDULED_PREFIX = "auto-"
 
 ListSnapshots: TypeAlias = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
 """A function that returns the snapshots of a volume or group at both sites, as far as they are reachable."""
-VaultPosition: TypeAlias = tuple[str, str]
-"""The state of a backup at its vault: the site that has sent last, and the ID of the newest point."""
 _ScheduleT = TypeVar("_ScheduleT", bound=SnapshotSchedule | BackupSchedule)
 _JobT = TypeVar("_JobT", bound="_Job[Any]")
 
@@ -76,7 +79,7 @@ def find_served(array: Array, name: str) -> list[ServedVolume]:
     served = filter(None, (array.volumes.get(each.volume) for each in groups.select(name)))
     visible = [each for each in served if each.config.pending is None]
     joined = list(filter(_has_group_data, visible))
-    return joined or [each for each in visible if name in (each.name, _name_at_both_sites(each))]
+    return joined or [each for each in visible if name in (each.name, each.shared_name)]
 
 
 def _has_group_data(volume: ServedVolume) -> bool:
@@ -101,22 +104,6 @@ def list_members(array: Array, name: str) -> list[ServedVolume]:
 def _find_leading(members: Sequence[ServedVolume]) -> ServedVolume:
     """Return the volume whose primary site is that of the group. It is replicated if any is."""
     return next((each for each in members if each.control and each.control.replica.is_member), members[0])
-
-
-def _name_at_both_sites(volume: ServedVolume) -> str:
-    return volume.name if volume.pair is None else volume.pair.config.name
-
-
-async def _confirm_primary(volume: ServedVolume) -> bool:
-    """Return True if a served volume is unpaired, was taken over or handed over here, or has a connected peer."""
-    if volume.control is None or (replica := volume.control.replica).role is PairRole.SMPL:
-        return True
-    epoch = replica.record.committed
-    was_handed_over = replica.identity.is_active_active and epoch.state is PairState.PSUE
-    if was_handed_over or epoch.superseded == replica.identity.peer_serial:
-        return True
-    await replica.confirm_epoch()  # after a pause, only a round trip shows that the link is down
-    return replica.is_connected
 
 
 def describe_source(volume: ServedVolume) -> VolumeShape:
@@ -171,13 +158,16 @@ class _Job(ABC, Generic[_ScheduleT]):
         if (is_active := self._is_active(members)) != self._status.is_active:
             self.cancel()  # a resync must not find the snapshot of a transfer
             self._status = replace(self._status, is_active=is_active)
-            self._done_period = None
-            self._paused_until = 0.0
+            self._look_again()
             self._error = None
-        has_finding = self._error is not None or self._status.damaged_point  # only another attempt can clear it
+        has_finding = self._error is not None or self._status.has_vault_finding  # only another attempt can clear it
         is_wanted = not is_active or has_finding or self._done_period != self._find_period(time.time())
         if is_wanted and time.monotonic() >= self._paused_until and not self._is_running:
             _ = self._start()
+
+    def _look_again(self) -> None:
+        self._done_period = None
+        self._paused_until = 0.0
 
     def cancel(self) -> None:
         if self._attempt is not None and not self._attempt.cancelling():
@@ -229,7 +219,7 @@ class _Job(ABC, Generic[_ScheduleT]):
             self._error = None
             self._done_period = period
             self._pause_seconds = 0 if self._status.is_active else min(REFRESH_SECONDS, every_seconds / 4)
-            if self._status.damaged_point:
+            if self._status.has_vault_finding:
                 self._pause_seconds = min(MAX_RETRY_SECONDS, every_seconds / 4)
         self._paused_until = time.monotonic() + self._pause_seconds
 
@@ -313,17 +303,35 @@ class BackupJob(_Job[BackupSchedule]):
     kind = ScheduleKind.BACKUP
 
     def __init__(
-        self, array: Array, tasks: RunningTasks, name: str, schedule: BackupSchedule, slots: asyncio.Semaphore
+        self,
+        array: Array,
+        tasks: RunningTasks,
+        name: str,
+        schedule: BackupSchedule,
+        slots: asyncio.Semaphore,
+        marks: Marks,
     ) -> None:
         super().__init__(array, tasks, name, schedule)
         self._status = replace(self._status, vault=schedule.vault)
         self.slots = slots
+        self._marks = marks
         self._copier: Copier | None = None
-        self._is_requested = self._is_displaced = False
+        self._is_requested = False
         self._newest: RecoveryPoint | None = None
-        self._accepted: VaultPosition | None = None  # the data of this site is known to be no older than that
-        self.disputed: VaultPosition | None = None
-        """Set while transfers are refused, because the peer may have sent newer data."""
+        self._observed: list[tuple[str, DataState | None]] = []
+        self.inventory: Inventory | None = None
+        """The latest reply of the vault."""
+
+    def tick(self, members: Sequence[ServedVolume]) -> None:
+        """Also note damage of the data, and compare the data with the vault's points after each change of its state."""
+        self._marks.set(self.name, observe(self._marks.get(self.name), members))
+        for volume in members:
+            volume.has_foreign_writes = False
+        observed = [(each.wwid, each.control.replica.current.data if each.control else None) for each in members]
+        if observed != self._observed and not self._is_running:
+            self._observed = observed
+            self._look_again()
+        super().tick(members)
 
     @property
     def status(self) -> ScheduleStatus:
@@ -331,12 +339,8 @@ class BackupJob(_Job[BackupSchedule]):
         copier = self._copier
         return replace(status, done_bytes=copier.done_bytes, total_bytes=copier.total_bytes) if copier else status
 
-    async def run_now(self, overridden: VaultPosition | None) -> RecoveryPoint:
-        """Wait for a running transfer, and then add a recovery point. Raises UserError.
-
-        ``overridden`` is the value of ``disputed`` that the operator has confirmed.
-        """
-        self._accepted = overridden or self._accepted
+    async def run_now(self) -> RecoveryPoint:
+        """Wait for a running transfer, and then add a manual recovery point. Raises UserError."""
         interrupted = UserError(
             f"the backup of {self.name} was interrupted by a failover or a change", fix="see pairvol backup list"
         )
@@ -351,63 +355,90 @@ class BackupJob(_Job[BackupSchedule]):
             raise self._error or interrupted
         return self._newest
 
+    def connect(self) -> VaultClient:
+        return VaultClient(VaultToken.decode(self.schedule.token), self.schedule.vault)
+
     async def _work(self) -> None:
         is_requested = self._is_requested
         self._is_requested = False
-        with VaultClient(VaultToken.decode(self.schedule.token), self.schedule.vault) as vault:
-            inventory = await vault.call(LIST, ListRequest(self.name))
-            ages = [inventory.now - each.created_at for each in inventory.points if not each.problem]
-            self._status = replace(self._status, newest_at=time.time() - ages[-1] if ages else None)
-            damaged_point = next((each.point for each in reversed(inventory.points) if each.problem), "")
-            self._status = replace(self._status, damaged_point=damaged_point)
-        # The vault learns of a longer interval only from a transfer, and would report the backup as overdue.
-        is_expected_sooner = self._status.is_active and 0 < inventory.every_seconds < self.schedule.every_seconds
-        await self._check_succession(inventory)
-        if is_requested or is_expected_sooner or self._is_displaced or self._is_due():
+        with self.connect() as vault:
+            await self._compare(vault)
+        # After a restore, the vault reports the break that the restore has ended until it gets a point.
+        has_break = self.inventory is not None and any(each.unresolved for each in self.inventory.points)
+        is_resolved = self._status.is_active and has_break and self._status.newer is None
+        if is_requested or is_resolved or self._is_due():
             async with self.slots:
                 with vault:
-                    await self._transfer(vault)
+                    await self._transfer(vault, is_manual=is_requested)
 
-    async def _check_succession(self, inventory: Inventory) -> None:
-        """Raise UserError if the peer has sent last, and may have taken over unnoticed.
+    async def _compare(self, vault: VaultClient) -> Provenance:
+        """Update the status from the vault's points, and return the provenance that a transfer would have now."""
+        self.inventory = inventory = await vault.call(LIST, ListRequest(self.name))
+        points = inventory.points
+        provenance, mark = self._place(points)
+        if self._status.is_active and provenance.wwids:
+            self._marks.set(self.name, mark)
+        intact = [each for each in points if not each.problem]
+        if self._status.is_active and provenance.continues:  # the points of a superseded peer do not count
+            intact = [each for each in intact if each.provenance.line == provenance.line]
+        self._status = replace(
+            self._status,
+            newest_at=time.time() - (inventory.now - intact[-1].created_at) if intact else None,
+            damaged_point=next((each.point for each in reversed(points) if each.problem), ""),
+            newer=self.find_newer(inventory) if self._status.is_active or self._is_alone else None,
+        )
+        return provenance
 
-        Set ``_is_displaced`` if the peer has sent while this site was the primary, so the newest point may be stale.
-        """
-        if not self._status.is_active:
-            self._accepted = None
-            self.disputed = None
-            self._is_displaced = False
-            return
-        peer = self._array.config.peer_site_name
-        position = inventory.last_site, inventory.points[-1].id if inventory.points else ""
-        if inventory.last_site == peer and position != self._accepted:
-            if not await _confirm_primary(_find_leading(list_members(self._array, self.name))):
-                self.disputed = position
-                raise UserError(
-                    f"{peer} may have taken over {self.name}, because it has sent the last backup and is not connected",
-                    fix=f"reconnect it or, if the data here is current, run pairvol backup run {self.name} --force",
-                )
-            log.info("backup %s: continuing after %s", self.name, peer)
-            self._is_displaced = self._accepted is not None
-        self._accepted = position
-        self.disputed = None
+    @property
+    def _is_alone(self) -> bool:
+        """True if the group is replicated, and its other replicas are out of reach."""
+        return any(
+            each.control and not each.control.replica.is_connected for each in find_served(self._array, self.name)
+        )
 
-    async def _transfer(self, vault: VaultClient) -> None:
+    def _place(self, points: Sequence[RecoveryPoint]) -> tuple[Provenance, Mark]:
+        members = find_served(self._array, self.name)
+        present = replace(describe_data(self._array, self.name, members), line=secrets.token_hex(8))
+        mark = observe(self._marks.get(self.name), members)
+        return continue_line(points, mark, present, list_source_epochs(members))
+
+    def find_newer(self, inventory: Inventory) -> NewerPoint | None:
+        """Return the last point of ``inventory`` that may have data which the volumes at this site lack."""
+        points = [each for each in inventory.points if each.volumes]
+        if not points or not (members := find_served(self._array, self.name)):
+            return None
+        provenance, _ = self._place(points)
+        states = {each.control.replica.current.data for each in members if each.control}
+        is_stale = DataState.STALE in states and not points[-1].provenance.sender.is_mirrored
+        if not self._status.is_active and (is_stale or states.intersection(DAMAGED_STATES)):
+            provenance = replace(provenance, line="")  # a takeover would change the WWIDs
+        newer = list_newer(points, replace(provenance, lacks=()))
+        return NewerPoint.of(newer[-1], inventory.site, inventory.suffix) if newer else None
+
+    async def _transfer(self, vault: VaultClient, *, is_manual: bool) -> None:
         array = self._array
         schedule = self.schedule
         started_at = time.time()
         for volume in list_members(array, self.name):
             await volume.check_responds()
-        await self._check_succession(await vault.call(LIST, ListRequest(self.name)))  # again, after the wait for a slot
+        provenance = replace(await self._compare(vault), is_manual=is_manual)  # again, after the wait for a slot
+        self._list_volumes(provenance)
+        self._marks.set(self.name, replace(self._marks.get(self.name), line=provenance.line, number=provenance.number))
+        await self._marks.flush()
         self._copier = copier = Copier(make_throttle(schedule.bytes_per_second))
         site = array.config.site_name
-        upload = Upload(array.snapshots, vault, copier, self.name, site, schedule.every_seconds, self._list_volumes)
+        list_volumes = partial(self._list_volumes, provenance)
+        upload = Upload(
+            array.snapshots, vault, copier, self.name, site, schedule.every_seconds, list_volumes, provenance
+        )
         try:
             self._newest = point = await upload.run(time.monotonic())
         finally:
             self._copier = None
+        if self._status.newer is not None:
+            with suppress(UserError):  # the next attempt repeats it
+                await self._compare(vault)
         self._status = replace(self._status, newest_at=started_at)
-        self._is_displaced = False
         log.info(
             "backup %s: recovery point %s is at %s; sent %s",
             self.name,
@@ -416,7 +447,8 @@ class BackupJob(_Job[BackupSchedule]):
             format_bytes(point.sent_bytes),
         )
 
-    def _list_volumes(self) -> dict[str, VolumeShape]:
+    def _list_volumes(self, provenance: Provenance) -> dict[str, VolumeShape]:
+        """Return the volumes by local name. Raises UserError unless they are consistent, and fit ``provenance``."""
         members = list_members(self._array, self.name)
         if name_entry(BACKUP, self.name) in list_held(self._array.remote.conflicts):
             problem = f"the backups of {self.name} are paused, because new recovery points could displace other data"
@@ -424,6 +456,9 @@ class BackupJob(_Job[BackupSchedule]):
         if not self._is_active(members):
             raise UserError(f"this is no longer the primary site of {self.name}", fix="see pairvol status")
         check_consistent(self._array, [each.name for each in members])
+        present = describe_data(self._array, self.name, members)
+        if present.wwids != provenance.wwids or present.sender.is_mirrored < provenance.sender.is_mirrored:
+            raise UserError(f"the state of {self.name} has just changed", fix="try again")
         return {each.name: describe_source(each) for each in members}
 
 
@@ -440,6 +475,7 @@ class Scheduler:
         self.backups: dict[str, BackupJob] = {}
         hidden = (each.name for each in reloader.config.volumes if each.pending is not None)
         self._hidden_at_start = [SiteVolume(array, reloader, name) for name in hidden]
+        self._marks = Marks(reloader.files)
         settings = load_settings(reloader.files)
         self.vault_service = None if settings is None else VaultService(array, reloader, settings)
 
@@ -452,6 +488,7 @@ class Scheduler:
 
     async def stop(self) -> None:
         await self._tasks.stop()
+        await self._marks.flush()
         if self.vault_service is not None:
             await self.vault_service.stop()
 
@@ -483,7 +520,7 @@ class Scheduler:
     def _make_backup_job(self, name: str, schedule: BackupSchedule) -> BackupJob:
         shared = (job.slots for job in self.backups.values() if job.schedule.token == schedule.token)
         slots = next(shared, asyncio.Semaphore(MAX_TRANSFERS_PER_VAULT))
-        return BackupJob(self._array, self._tasks, name, schedule, slots)
+        return BackupJob(self._array, self._tasks, name, schedule, slots, self._marks)
 
 
 def _match_jobs(

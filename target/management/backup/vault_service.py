@@ -13,12 +13,12 @@ from target.array.array import Array
 from target.array.reload import Reloader
 from target.backup.directory import VaultDirectory
 from target.backup.scrub import Scrubber
+from target.backup.source_access import SourceAccess
 from target.backup.vault import Vault
 from target.management.backup.transport import VaultServer
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
-from target.model.backup.retention import parse_retention
 from target.model.health.facts import DamagedBackup, VaultFacts
-from target.model.management.backup import ScheduleKind, ScheduleStatus
+from target.model.management.backup import NewerPoint, ScheduleKind, ScheduleStatus
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context, read_pem
 from target.runtime.background_tasks import BackgroundTasks
@@ -32,18 +32,28 @@ class VaultService:
     def __init__(self, array: Array, reloader: Reloader, settings: VaultSettings) -> None:
         self.settings = settings
         self._store = reloader.files
+        self._site = array.config.site_name
         self._started_at = time.time()
         self._files = VaultDirectory(self._store.state_dir / VAULT_DIRECTORY, is_writable=True)
         self._tasks = BackgroundTasks("vault")
-        retention = parse_retention(settings.keep, "keep")
-        self.vault = Vault(array.config.site_name, self._files, retention, time.time, lambda: secrets.token_hex(16))
+        self.vault = Vault(self._site, self._files, settings.rules, time.time, lambda: secrets.token_hex(16))
         self.scrubber = Scrubber(self.vault, time.time)
         path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
         try:
             tls = create_context(is_server=True, own=KeyPair.split(read_pem(path)))
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}", fix="restore it from a backup") from None
-        self._server = VaultServer(self.vault, tls, settings.secret)
+        self._server = VaultServer(self.vault.handlers, tls)
+        self.sources: dict[str, SourceAccess] = {}
+        self._admit_sources()
+
+    def _admit_sources(self) -> None:
+        sources = self.settings.sources
+        for name, source in sources.items():
+            access = self.sources.setdefault(name, SourceAccess(self.vault, name))
+            access.quota_bytes = source.quota_bytes
+            access.is_alone = len(sources) == 1
+        self._server.set_sources({each.secret: self.sources[name] for name, each in sources.items() if each.secret})
 
     async def start(self) -> None:
         try:
@@ -53,7 +63,7 @@ class VaultService:
         self.vault.resume_deletions()
         self._tasks.add(asyncio.create_task(self.scrubber.run()))
         await self._server.start(self.settings.listen)
-        log.info("vault: listening at %s; keeping %s", self.settings.token.address, self.settings.keep)
+        log.info("vault: listening at %s; keeping %s", self.settings.address, self.settings.rules.keep)
 
     async def stop(self) -> None:
         await self._server.stop()
@@ -69,11 +79,11 @@ class VaultService:
         return VaultFacts(tuple(damaged))
 
     async def change(self, settings: VaultSettings) -> None:
-        """Store and apply a new retention or secret."""
+        """Store and apply new rules or sources."""
         await asyncio.to_thread(save_settings, self._store, settings)
-        self.vault.retention = parse_retention(settings.keep, "keep")
+        self.vault.rules = settings.rules
         self.settings = settings
-        self._server.set_secret(settings.secret)
+        self._admit_sources()
         for name in self.vault.list_points():
             await self.vault.expire(name)
 
@@ -93,4 +103,6 @@ class VaultService:
                     self._started_at,
                     newest_at=next(intact, None),
                     done_bytes=received_bytes,
+                    announced_seconds=points[-1].every_seconds if points else 0,
+                    newer=next((NewerPoint.of(each, self._site) for each in reversed(points) if each.unresolved), None),
                 )

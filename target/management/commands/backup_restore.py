@@ -18,7 +18,7 @@ from target.management.backup.restored_volumes import settle_volumes, show_volum
 from target.management.commands.backup_in_place import abort_in_place, check_options, find_volume, restore_in_place
 from target.management.commands.catalog_change import CatalogChange
 from target.management.commands.recovery_points import describe_point, download_point, find_point, plan_damage
-from target.management.commands.schedules import connect, explain_no_backup, require_vault
+from target.management.commands.schedules import check_backup_name, connect, explain_no_backup, require_vault
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume.add import (
     choose_local_lun,
@@ -50,7 +50,7 @@ async def restore_backup(context: Context, request: BackupRestoreRequest) -> Bac
     check_options(context, request)
     if request.abort:
         return await abort_in_place(context, request)
-    for connection in connect(context, check_name(request.name, "NAME"), request.token):
+    for connection in connect(context, check_backup_name(request.name), request.token):
         with connection as vault:
             if (point := await find_point(vault, request)) is None:
                 continue

@@ -9,6 +9,7 @@ from target.backup.images import VolumeImage
 from target.backup.transfer import download, explain_damage, verify_point
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context
+from target.model.backup.lineage import choose_latest
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.model.management.backup import (
     LATEST,
@@ -33,7 +34,7 @@ async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoi
     """Return the point whose name is or starts with the requested one, or None if there are none. Raises UserError."""
     if not (points := (await vault.call(LIST, ListRequest(request.name))).points):
         return None
-    point = select_point(points, request.name, request.point)
+    point = choose_latest(points) if request.point == LATEST else select_point(points, request.name, request.point)
     if not point.volumes:
         raise explain_damage(point, point.problem)
     return point

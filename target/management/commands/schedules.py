@@ -15,10 +15,9 @@ from storage_model.options.token import VaultToken
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_volumes
-from target.backup.vault import select_expired
 from target.configuration.volumes import check_name
 from target.management.backup.copied_vault import CopiedVault
-from target.management.backup.scheduler import BackupJob, VaultPosition, describe_source, find_served, list_members
+from target.management.backup.scheduler import BackupJob, describe_source, find_served, list_members
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.commands.catalog_change import CatalogChange, changing_catalog
@@ -33,7 +32,6 @@ from target.model.management.backup import (
     BACKUP_LIST,
     BACKUP_REMOVE,
     BACKUP_RUN,
-    BACKUP_VAULT,
     DEFAULT_INTERVAL,
     SNAPSHOT_SCHEDULE,
     SNAPSHOT_SCHEDULES,
@@ -46,8 +44,6 @@ from target.model.management.backup import (
     ScheduleList,
     ScheduleRequest,
     ScheduleResult,
-    VaultRequest,
-    VaultResult,
 )
 from target.model.management.catalog import (
     BACKUP,
@@ -219,12 +215,16 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         is_unchanged = backup == old and entry not in change.catalog.overridden
         await context.present(Plan() if is_unchanged else Plan((action,), tuple(losses)))
         await change.commit(lambda catalog: catalog.with_backup(name, backup), entry)
-    return _describe(change, ScheduleKind.BACKUP, name)
+    result = _describe(change, ScheduleKind.BACKUP, name)
+    if old is not None and backup.every_seconds > old.every_seconds:
+        note = f"{backup.vault} warns after the shorter interval, until pairvol backup expect is run there"
+        result = replace(result, notes=(*result.notes, note))
+    return result
 
 
 def _is_own_vault(context: Context, token: str) -> bool:
     service = context.scheduler.vault_service
-    return service is not None and service.settings.token.fingerprint == VaultToken.decode(token).fingerprint
+    return service is not None and service.settings.fingerprint == VaultToken.decode(token).fingerprint
 
 
 def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedule | None) -> BackupSchedule:
@@ -245,7 +245,7 @@ def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedu
 @handles(BACKUP_REMOVE)
 async def remove_backup(context: Context, request: BackupRequest) -> ScheduleResult:
     """End the backups of a volume or group, or stop expecting them. The recovery points stay."""
-    name = check_name(request.name, "NAME")
+    name = check_backup_name(request.name)
     service = context.scheduler.vault_service
     entry = name_entry(BACKUP, name)
     async with changing_catalog(context, needs_peer=False) as change:
@@ -260,6 +260,7 @@ async def remove_backup(context: Context, request: BackupRequest) -> ScheduleRes
             await context.present(Plan((f"accept that the backups of {name} have ended",)))
             await change.commit(lambda catalog: catalog, entry)
         elif service is not None and name in service.vault.list_points():
+            require_vault(context)
             await context.present(Plan((f"expect no further backups of {name}, and keep its recovery points",)))
             await service.vault.retire(name)
         elif recovered:
@@ -287,13 +288,8 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     job = _find_job(context, request.name)
     link = context.array.peer
     if job.status.is_active or link is None or link.rpc is None:
-        disputed = job.disputed
-        plan = await context.run(_plan_run, request)
-        if disputed:
-            text = f"may have taken over {job.name}, so older data may displace its newest point"
-            plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, f"{context.array.config.peer_site_name} {text}"),))
-        await context.present(plan)
-        return await _wait_for_point(context, job, disputed)
+        await context.present(await context.run(_plan_run, request))
+        return await _wait_for_point(context, job)
     await context.present(await context.peer.run(_plan_run, request))
     peer = replace(context.peer, timeout_seconds=None)
     line = f"{peer.site} is backing up {job.name}; pairvol health shows the progress"
@@ -318,19 +314,26 @@ async def _plan_run(context: Context, request: BackupRequest) -> Plan:
 
 @step("backup.run", needs_lock=False)
 async def _run(context: Context, request: BackupRequest) -> RecoveryPoint:
-    return await _wait_for_point(context, _find_job(context, request.name), None)
+    return await _wait_for_point(context, _find_job(context, request.name))
 
 
-async def _wait_for_point(context: Context, job: BackupJob, overridden: VaultPosition | None) -> RecoveryPoint:
+async def _wait_for_point(context: Context, job: BackupJob) -> RecoveryPoint:
     def describe_progress() -> Progress:
         status = job.status
         text = f"backing up {job.name}" if status.total_bytes else f"waiting for {status.vault}"
         return Progress(text, status.done_bytes, status.total_bytes or 0)
 
     try:
-        return await report_while(context, job.run_now(overridden), describe_progress)
+        return await report_while(context, job.run_now(), describe_progress)
     finally:
         context.scheduler.update()
+
+
+def check_backup_name(text: str) -> str:
+    """Return ``text`` if it is a valid ``NAME`` or, as a vault has them, ``NAME@SOURCE``. Raises UserError."""
+    for part in text.split("@", 1):
+        check_name(part, "NAME")
+    return text
 
 
 def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> UserError:
@@ -340,6 +343,8 @@ def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> Us
     volumes = {group: [shape.name for shape in each[-1].volumes] for group, each in points.items()}
     for group in context.catalog.version.catalog.backups:
         volumes[group] = [each.name for each in find_served(context.array, group)]
+    if others := [each for each in points if each.startswith(f"{name}@")]:
+        return UserError(f"the first source has no backup {name}", fix=f"give {' or '.join(others[:3])} instead")
     for group, names in volumes.items():
         if group != name and name in names:
             return UserError(f"volume {name} is backed up with its group {group}", fix=f"give {group} instead")
@@ -361,7 +366,9 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
     backups = context.catalog.version.catalog.backups
     service = context.scheduler.vault_service
     sites = {each.token: each.vault for key, each in backups.items() if name not in backups or key == name}
-    own = [] if service is None or name in backups else [nullcontext(service.vault)]
+    own = (
+        [] if service is None or name in backups or not _is_own_administrator(context) else [nullcontext(service.vault)]
+    )
     if name is not None and not (own or sites):
         raise UserError(
             f"there is no backup of {name}",
@@ -374,7 +381,7 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
 @handles(BACKUP_LIST)
 async def list_backups(context: Context, request: BackupListRequest) -> BackupList:
     """Return the backups with the newest recovery point of each, or one backup with all of its points."""
-    name = request.name and check_name(request.name, "NAME")
+    name = request.name and check_backup_name(request.name)
     errors: list[str] = []
 
     async def list_points(connection: AbstractContextManager[VaultAccess]) -> list[ListedPoint]:
@@ -398,34 +405,18 @@ async def list_backups(context: Context, request: BackupListRequest) -> BackupLi
 
 
 def require_vault(context: Context) -> VaultService:
+    """Return this array's vault. Raises UserError if it has none, or if the caller may not be its administrator.
+
+    The API's tokens are in the catalog, so a site that has joined the vault can issue one.
+    """
     if (service := context.scheduler.vault_service) is None:
         raise UserError(
             f"{context.site} is not a vault", fix="run the command at the vault; pairvol init --vault sets one up"
         )
+    if not _is_own_administrator(context):
+        context.require_local("at a vault with a second site, this command")
     return service
 
 
-@handles(BACKUP_VAULT)
-async def change_vault(context: Context, request: VaultRequest) -> VaultResult:
-    """Return the token and the retention of this vault, after changing either if requested."""
-    service = require_vault(context)
-    plan = Plan()
-    async with context.this_site():
-        settings = service.settings
-        if request.keep is not None:
-            retention = parse_retention(request.keep, "--keep")
-            if request.keep != settings.keep:
-                plan += Plan((f"keep recovery points for {request.keep}",))
-            settings = replace(settings, keep=request.keep)
-            for name, points in service.vault.list_points().items():
-                if expired := select_expired(points, retention):
-                    text = f"{name} loses {len(expired)} of its {len(points)} recovery points"
-                    plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, text),))
-        if request.rotate:
-            loss = Loss(LossKind.REDUNDANCY, "each backup stops until pairvol backup add gives it the new token")
-            plan = plan + Plan(("replace the token",), (loss,))
-            settings = settings.with_new_secret()
-        await context.present(plan)
-        if settings != service.settings:
-            await service.change(settings)
-    return VaultResult(str(settings.token.address), settings.keep, settings.token.encode())
+def _is_own_administrator(context: Context) -> bool:
+    return context.is_local or context.array.peer is None

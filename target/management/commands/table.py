@@ -22,6 +22,7 @@ from target.management.commands import (
     site,
     snapshots,
     stored_points,
+    vault_policy,
     witness,
 )
 from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
@@ -60,6 +61,7 @@ _MODULES = (
     site,
     snapshots,
     stored_points,
+    vault_policy,
     witness,
 )
 """The modules that define functions with ``@handles``, ``@step`` or ``@intent``."""

@@ -17,6 +17,8 @@ BATCH_REGIONS = 32
 MAX_SCAN_REGIONS = 1 << 18
 """The most regions (16 GiB) that one request searches for holes."""
 MAX_VOLUME_BYTES = 1 << 46
+MAX_LACKING = 32
+"""The most volumes that a point names as missing."""
 MAX_DAMAGED_RANGES = 256
 """The most ranges that a point lists for one volume. If there are more, the last extends to the volume's end."""
 BACKUP_NAME = r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}(@[A-Za-z0-9_.-]{1,63})?\Z"
@@ -25,6 +27,7 @@ _Name: TypeAlias = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0
 _BackupName: TypeAlias = Annotated[str, Meta(pattern=BACKUP_NAME)]
 """The name of a group. The vault stores the backups of all sources but its first as ``GROUP@SOURCE``."""
 _Id: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,32}\Z")]
+_Wwids: TypeAlias = Annotated[dict[_Name, Annotated[str, Meta(max_length=64)]], Meta(max_length=1024)]
 
 
 class VolumeShape(Message, frozen=True):
@@ -62,10 +65,12 @@ class Provenance(Message, frozen=True):
     """The position in ``line``."""
     continues: _Id = ""
     """The ID of the previous point of ``line``, or "" for its first."""
-    wwids: Annotated[dict[_Name, _Id], Meta(max_length=1024)] = field(default_factory=dict)
-    """The data generation of each volume, by name."""
+    wwids: _Wwids = field(default_factory=dict)
+    """The WWID of each volume, by name."""
+    first_wwids: _Wwids = field(default_factory=dict)
+    """The WWID with which the data generation has begun, for each volume that has since kept its data under another."""
     sender: Sender = Sender()
-    lacks: Annotated[tuple[_Name, ...], Meta(max_length=1024)] = ()
+    lacks: Annotated[tuple[_Name, ...], Meta(max_length=MAX_LACKING)] = ()
     """The volumes of the group that the point does not have."""
     is_manual: bool = False
     """True for ``pairvol backup run``."""
@@ -91,6 +96,14 @@ class RecoveryPoint(Message, frozen=True):
     provenance: Provenance = field(default_factory=Provenance)
     every_seconds: Unsigned = 0
     """The interval of the schedule that has sent it. Like ``provenance``, it is that of its ``BeginRequest``."""
+    contents: dict[str, str] = field(default_factory=dict)
+    """A name for the data of each volume. Equal names mean equal data, and "" means only zeros."""
+    kept: str = ""
+    """The reason why the vault keeps it, or "" if it has expired."""
+    kept_until: float | None = None
+    """The Unix time at which that reason ends if backups arrive on schedule, or None if it has no limit."""
+    unresolved: tuple[str, ...] = ()
+    """The volumes whose history breaks after this point, which may therefore have data that later ones lack."""
 
 
 class Inventory(Message, frozen=True):
@@ -103,6 +116,8 @@ class Inventory(Message, frozen=True):
     """The interval after which the vault expects a successor to the last of ``points``, or 0."""
     sending_site: _Name | None = None
     """The site that has begun a transfer of the requested name since the last of ``points``."""
+    suffix: Annotated[str, Meta(pattern=r"\A(@[A-Za-z0-9_.-]{1,63})?\Z")] = ""
+    """The ``@SOURCE`` that the names of these backups have for the vault's administrator."""
 
     @property
     def last_site(self) -> str:
@@ -129,6 +144,8 @@ class BeginRequest(Request, frozen=True):
     def validate(self) -> None:
         if len({each.name for each in self.volumes}) < len(self.volumes):
             raise ValueError("two volumes have the same name")
+        if {*self.provenance.wwids, *self.provenance.first_wwids}.difference(each.name for each in self.volumes):
+            raise ValueError("a WWID belongs to no volume")
 
 
 class Base(Message, frozen=True):

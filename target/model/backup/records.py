@@ -44,13 +44,6 @@ class DamageRecord(Stored, frozen=True):
     """The Unix time at which the last scheduled scrub ended."""
 
 
-class Policy(Stored, frozen=True):
-    """The vault's decisions about one backup."""
-
-    retired_after: str = ""
-    """The ID of a point of which no successor is expected."""
-
-
 def encode_record(record: Stored) -> bytes:
     body = record.encode().encode() + b"\n"
     return _make_header(body) + b"\n" + body

@@ -88,6 +88,7 @@ class Kind(StrEnum):
     SCHEDULE_FAILED = "schedule_failed"
     SCHEDULE_OVERDUE = "schedule_overdue"
     SNAPSHOT_EVICTED = "snapshot_evicted"
+    BACKUP_NEWER = "backup_newer"
     BACKUP_DAMAGED = "backup_damaged"
     BACKUP_MISSING = "backup_missing"
     SNAPSHOT_INVALID = "snapshot_invalid"

@@ -50,6 +50,8 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
         if _is_overdue(status, now) and not (may_run_unseen and status.kind is ScheduleKind.SNAPSHOT):
             yield _report_overdue(site, status, now)
         yield from (_report_eviction(*each) for each in reports if each.status.evicted)
+        if newer := next((each for each in reports if each.status.newer), None):
+            yield _report_newer(*newer)
         if point := max(each.status.damaged_point for each in reports):
             yield _report_damage(status.vault, DamagedBackup(status.name, (point,), ""))
     for facts in sites:
@@ -112,6 +114,23 @@ def _report_failure(site: str, status: ScheduleStatus) -> Finding:
     return Finding(Kind.SCHEDULE_FAILED, status.name, text, status.problem, site=site, fixes=tuple(fixes))
 
 
+def _report_newer(site: str, status: ScheduleStatus) -> Finding:
+    newer = status.newer
+    assert newer is not None
+    release = f"pairvol backup release {newer.name_at_vault} {newer.point} --force"
+    if status.kind is ScheduleKind.VAULT:
+        text = f"the points after {newer.point} do not continue its history"
+        detail = f"{site} holds that point; see pairvol health at its source"
+        fixes = [Fix(f"If the later data is the one to keep, run at {site}", release)]
+        return Finding(Kind.BACKUP_NEWER, status.name, text, detail, site=site, fixes=tuple(fixes))
+    fixes = [Fix(f"If {site} lacks data that the point has, run at {site}", f"{newer.restore_command} --force")]
+    if newer.is_held:
+        fixes.append(Fix(f"If the data at {site} is the one to keep, run at {newer.vault}", release))
+    elif status.is_active:
+        fixes.append(Fix(f"If the data at {site} is the one to keep", f"pairvol backup run {status.name}"))
+    return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), site=site, fixes=tuple(fixes))
+
+
 def _report_eviction(site: str, status: ScheduleStatus) -> Finding:
     text = f"{site} has deleted scheduled snapshots early, because space ran out"
     detail = f"the last was {status.evicted}; add space to keep {status.keep}"
@@ -125,6 +144,10 @@ def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
     fixes = []
     if status.kind is ScheduleKind.VAULT:
         detail += "; see pairvol health at its source"
+        if status.announced_seconds > status.every_seconds:
+            interval = format_interval(status.announced_seconds)
+            command = f"pairvol backup expect {status.name} --every {interval} --force"
+            fixes.append(Fix(f"If you have raised its interval to {interval}, run at {site}", command))
         fixes.append(Fix(f"If its backups have ended, run at {site}", f"pairvol backup remove {status.name}"))
     elif not status.is_active:
         detail += "; the schedule runs only at a primary site that serves hosts"

@@ -13,6 +13,8 @@ from target.model.management.volumes import VolumeResult
 DEFAULT_INTERVAL = "1h"
 LATEST = "latest"
 """The name that selects the newest recovery point."""
+FIRST_SOURCE = "default"
+"""The source that a new vault has. The names of its backups have no ``@SOURCE``."""
 
 
 class ScheduleKind(StrEnum):
@@ -25,6 +27,29 @@ class ScheduleKind(StrEnum):
     def product(self) -> str:
         """The name for the result of one run."""
         return "scheduled snapshot" if self is ScheduleKind.SNAPSHOT else "recovery point"
+
+
+class NewerPoint(Message, frozen=True):
+    """The recovery point ``point`` of ``name`` from ``site``, which may have data that a site or later points lack."""
+
+    vault: str
+    name: str
+    point: str
+    site: str
+    name_at_vault: str
+    is_held: bool
+    """True once the vault has received a point after the break."""
+
+    @staticmethod
+    def of(point: RecoveryPoint, vault: str, suffix: str = "") -> "NewerPoint":
+        return NewerPoint(vault, point.name, point.point, point.site, point.name + suffix, bool(point.unresolved))
+
+    def describe(self, site: str) -> str:
+        return f"vault {self.vault} may have newer data than {site}, in recovery point {self.point} from {self.site}"
+
+    @property
+    def restore_command(self) -> str:
+        return f"pairvol backup restore {self.name} {self.point}"
 
 
 class ScheduleStatus(Message, frozen=True):
@@ -57,6 +82,15 @@ class ScheduleStatus(Message, frozen=True):
     """The number of valid snapshots of the schedule at this site."""
     damaged_point: str = ""
     """The newest recovery point that the vault has reported to this source as damaged."""
+    announced_seconds: int = 0
+    """At a vault, the interval that the source has stated last."""
+    newer: NewerPoint | None = None
+    """The last point before an unresolved break in the history."""
+
+    @property
+    def has_vault_finding(self) -> bool:
+        """True if health reports something that may end at the vault."""
+        return bool(self.damaged_point or self.newer)
 
     def describe(self) -> str:
         """Return the settings and the current activity."""
@@ -142,8 +176,26 @@ class DeleteRequest(BackupRequest, frozen=True):
 
 
 class VaultRequest(Request, frozen=True):
+    """Changes of this vault. ``rotate``, ``revoke`` and ``quota`` concern ``source``, which is added if it is new."""
+
     keep: str | None = None
     rotate: bool = False
+    hold: str | None = None
+    """The time for which manual points are held."""
+    source: str = FIRST_SOURCE
+    revoke: bool = False
+    quota: str | None = None
+    """A size such as ``500G``, or ``unlimited``."""
+
+
+class PointNameRequest(BackupRequest, frozen=True):
+    """A recovery point at this vault, by its name or the unique start of that."""
+
+    point: str
+
+
+class ExpectRequest(BackupRequest, frozen=True):
+    every: str
 
 
 class ScheduleResult(Message, frozen=True):
@@ -192,10 +244,24 @@ class DeleteResult(Message, frozen=True):
     remaining: int
 
 
+class SourceInfo(Message, frozen=True):
+    """An installation that sends backups to this vault. ``quota_bytes`` is 0 if it has no limit."""
+
+    name: str
+    is_revoked: bool
+    used_bytes: int
+    quota_bytes: int
+
+
 class VaultResult(Message, frozen=True):
+    """The settings of a vault. ``token`` is that of ``source``, or "" if it is revoked."""
+
     address: str
     keep: str
     token: str
+    hold: str
+    source: str
+    sources: tuple[SourceInfo, ...]
 
 
 SNAPSHOT_SCHEDULE = CommandSpec("snapshot schedule", ScheduleRequest, ScheduleResult)
@@ -209,3 +275,6 @@ BACKUP_PROMOTE = CommandSpec("backup promote", PromoteRequest, BackupRestoreResu
 BACKUP_VERIFY = CommandSpec("backup verify", BackupListRequest, VerifyResult)
 BACKUP_DELETE = CommandSpec("backup delete", DeleteRequest, DeleteResult)
 BACKUP_VAULT = CommandSpec("backup vault", VaultRequest, VaultResult)
+BACKUP_HOLD = CommandSpec("backup hold", PointNameRequest, RecoveryPoint)
+BACKUP_RELEASE = CommandSpec("backup release", PointNameRequest, RecoveryPoint)
+BACKUP_EXPECT = CommandSpec("backup expect", ExpectRequest, ScheduleResult)

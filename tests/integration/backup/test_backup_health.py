@@ -63,6 +63,9 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     assert not (await wait_for_health(oslo, lambda health: health.schedules)).findings
     await installation.add_backup(every="300d", rate="1G")
     await berlin.manage("backup add", name="shop", every=RARELY)
+    await berlin.manage("backup run", name="shop")
+    assert "300d" in (await wait_for_health(oslo, lambda health: health.schedules)).schedules[0].settings_text
+    await oslo.manage("backup expect", name="shop", every=RARELY, force=True)
     for site in (oslo, paris):
         await wait_for_health(site, lambda health: RARELY in health.schedules[0].settings_text)
     assert "shop: a backup every 366d to oslo; the newest recovery point is" in (await berlin.cli("health")).output

@@ -115,6 +115,12 @@ INVOCATIONS = (
         "backup-delete", "backup delete log --all --force", site=VAULT, prepare=(_BACKUP, "backup run log", _END)
     ),
     Invocation("backup-remove", "backup remove log --force", prepare=(_BACKUP,)),
+    Invocation("backup-hold", "backup hold log {point}", site=VAULT, prepare=(_BACKUP, "backup run log")),
+    Invocation("backup-release", "backup release log latest --force", site=VAULT, prepare=(_BACKUP, "backup run log")),
+    Invocation(
+        "backup-expect", "backup expect log --every 300d --force", site=VAULT, prepare=(_BACKUP, "backup run log")
+    ),
+    Invocation("backup-source", "backup vault --source acme --quota 1G", site=VAULT, prepare=(_BACKUP,)),
     Invocation("backup-vault", "backup vault --keep 10d --force", site=VAULT, prepare=(_BACKUP,)),
     Invocation("split", "pair split log"),
     Invocation("resync", "pair resync log", prepare=("pair split log",)),

@@ -8,6 +8,7 @@ from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.backup.vault import Vault
 from target.model.backup.periods import find_period
+from target.model.backup.policy import Rules
 from target.model.backup.protocol import (
     COMMIT,
     READ,
@@ -63,7 +64,7 @@ class VaultServer(Server):
         return Vault(
             self.name,
             self.files,
-            Retention(minutes=_RETENTION[60], hours=_RETENTION[3600]),
+            Rules(Retention(minutes=_RETENTION[60], hours=_RETENTION[3600])),
             lambda: _CLOCK_RATE * self._loop.now(),
             lambda: self.random.randbytes(4).hex(),
         )

@@ -146,7 +146,7 @@ async def test_promoted_database_is_intact_and_lacks_at_most_an_interval_and_a_t
             stack.push_async_callback(each.stop)
         berlin, paris, oslo = machines
         await set_up_sites(berlin, paris, token)
-        vault = await query(oslo, f"init oslo --address {_ADDRESSES['oslo']} --vault --keep 48h,30d --systemd")
+        vault = await query(oslo, f"init oslo --address {_ADDRESSES['oslo']} --vault --systemd")
         old_wwids = await attach(host, berlin, should_format=True)
         await run(host, _CREATE)
         await run(host, _START_LOAD)

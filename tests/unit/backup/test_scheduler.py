@@ -26,19 +26,16 @@ def make_array(source: Bench) -> MagicMock:
     config = MagicMock(pending=None, encrypted=False, rbd=None, block_length=512)
     config.configure_mock(name="v", group="", physical_block_length=None, thin=True, quorum=False)
     volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, check_responds=AsyncMock())
-    volume.name = "v"
+    volume.configure_mock(name="v", shared_name="v", wwid="w", has_foreign_writes=False)
     volume.unit = MagicMock(volume=source.volume, is_restoring=False, offline=None)
     volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamp=AsyncMock())
     volumes.__getitem__.return_value = volumes.get.return_value = volume
     volumes.eviction.evicted = {}
     volumes.__contains__.return_value = True
-    volumes.groups.select.return_value = [MagicMock(volume="v")]
-    return MagicMock(
-        volumes=volumes,
-        snapshots=source.snapshots,
-        peer=None,
-        config=MagicMock(site_name="paris", peer_site_name="berlin"),
-    )
+    volumes.groups.select.return_value = [MagicMock(volume="v", shared_name="v")]
+    array = MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None)
+    array.configure_mock(**{"config.site_name": "paris", "metadata.identity": "1"})
+    return array
 
 
 class Site:
@@ -49,6 +46,9 @@ class Site:
         self.offset = _START
         self._is_backup = kind == "backup"
         self.store = bench.files if self._is_backup else bench.source.store
+        self._marks: bytes = b"{}"
+        self._files = MagicMock(load=lambda kind, *_: kind.decode(self._marks))
+        self._files.write_secret = lambda _, data: setattr(self, "_marks", data)
         self._catalog = MagicMock()
         self.catalog = self._catalog.version.catalog = SimpleNamespace(
             backups={"v": BackupSchedule("1", EVERY, "oslo", "")} if kind == "backup" else {},
@@ -65,7 +65,7 @@ class Site:
         await self.bench.source.start(self.time)
         array = make_array(self.bench.source)
         array.remote = MagicMock(catalog=self._catalog.version.catalog, conflicts=())
-        self.scheduler = Scheduler(array, MagicMock(), self._catalog, AsyncMock())
+        self.scheduler = Scheduler(array, MagicMock(files=self._files), self._catalog, AsyncMock())
         await self.scheduler.start()
 
     async def count_runs(self, seconds: float) -> int:
@@ -92,6 +92,7 @@ async def site(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(scheduler, "VaultToken", MagicMock())
     monkeypatch.setattr(scheduler, "load_settings", lambda _: None)
     monkeypatch.setattr(scheduler, "time", site)
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *arguments: work(*arguments)))
     await site.start()
     assert await site.count_runs(5) == 1
     yield site
@@ -105,7 +106,6 @@ async def test_schedule_runs_at_the_start_of_each_period(site: Site) -> None:
 async def test_schedule_with_a_time_of_day_runs_at_that_time(site: Site) -> None:
     for schedules in (site.catalog.backups, site.catalog.schedules):
         schedules |= {name: replace(each, every_seconds=86400, at_seconds=9 * 3600) for name, each in schedules.items()}
-    await site.count_runs(5)
     assert [await site.count_runs(each) for each in (9 * 3600 - site.time() % 86400 - 2, 4, 600)] == [0, 1, 0]
 
 
@@ -137,15 +137,19 @@ async def test_failed_run_is_reported_and_retried_within_its_period(site: Site) 
 
 @pytest.mark.parametrize("site", ["backup"], indirect=True)
 async def test_point_of_a_superseded_peer_does_not_count_for_its_period(site: Site) -> None:
-    site.offset += EVERY
+    await site.scheduler.stop()
+    await asyncio.sleep(EVERY)
     await site.bench.back_up(EVERY)
+    await site.start()
     assert await site.count_runs(10) == 1
 
 
 @pytest.mark.parametrize("site", ["backup"], indirect=True)
 async def test_point_of_a_superseded_peer_is_displaced_after_a_failed_attempt(site: Site) -> None:
-    site.offset += EVERY
+    await site.scheduler.stop()
+    await asyncio.sleep(EVERY)
     await site.bench.back_up(EVERY)
+    await site.start()
     site.bench.source.store.is_full = True
     assert await site.count_runs(5) == 0
     site.bench.source.store.is_full = False

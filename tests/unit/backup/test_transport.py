@@ -52,7 +52,8 @@ class Listener:
         made = generate_service_certificate("vault", "127.0.0.1")
         fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(made.certificate))
         self.token = VaultToken(Address("127.0.0.1", free_port()), fingerprint, _SECRET)
-        self.server = VaultServer(bench.vault, create_context(is_server=True, own=made), _SECRET)
+        self.server = VaultServer(bench.vault.handlers, create_context(is_server=True, own=made))
+        self.server.set_sources({_SECRET: bench.vault})
         self.client = VaultClient(self.token)
         self.disk = bench.files.gate
         self.writers: list[asyncio.StreamWriter] = []

@@ -17,6 +17,7 @@ from target.backup import copier, scrub
 from target.backup.copier import Copier
 from target.backup.scrub import Scrubber
 from target.backup.transfer import download
+from target.model.backup.policy import Rules
 from target.model.backup.protocol import BEGIN, COMMIT, WRITE, BeginRequest, PointRequest, RecoveryPoint, WriteRequest
 from target.model.backup.retention import Retention
 from tests.support.fake_disk import FakeDisk
@@ -163,11 +164,19 @@ async def test_damage_that_is_found_during_a_transfer_reaches_no_new_point(histo
 
 async def test_loss_of_any_one_file_of_metadata_costs_nothing_and_is_repaired(history: History) -> None:
     before = {path: bytes(data) for path, data in history.files.contents.items()}
-    for path in (each for each in before if not each.endswith(".data")):
+    for path in (each for each in before if not each.endswith(".data") and "/policy." not in each):
         await history.files.remove([path])
         await history.restart()
         await history.check_exact()
         assert history.files.contents[path].rstrip(b"\0") == before[path].rstrip(b"\0")
+
+
+async def test_scrub_repairs_a_lost_copy_of_the_policy(history: History) -> None:
+    before = bytes(history.files.contents["v/policy.a"])
+    await history.files.remove(["v/policy.a"])
+    await history.restart()
+    await history.vault.note_scrub("v")
+    assert history.files.contents["v/policy.a"] == before
 
 
 async def test_loss_of_any_pack_is_listed_exactly_and_the_next_point_is_intact() -> None:
@@ -202,7 +211,7 @@ async def test_unreadable_manifest_costs_only_its_point_and_keeps_what_it_may_ne
     for data in copies:
         data[-5] ^= 1
     await history.restart()
-    history.vault.retention = Retention(last=1)
+    history.vault.rules = Rules(Retention(last=1))
     await history.vault.expire("v")
     await until_idle()
     unreadable, newest = await history.list_points()
@@ -244,11 +253,11 @@ async def test_deletion_on_a_full_disk_frees_what_only_its_point_uses(history: H
 async def test_pinned_point_is_neither_expired_nor_deleted(history: History) -> None:
     history.pins[history.points[0].id] = "promoted"
     await history.restart()
-    history.vault.retention = Retention(last=1)
+    history.vault.rules = Rules(Retention(last=1))
     await history.vault.expire("v")
     with pytest.raises(UserError, match="volume promoted reads its data from"):
         await history.vault.delete("v", [history.points[0].id])
-    assert await history.list_points() == (history.points[0], history.points[-1])
+    assert [each.id for each in await history.list_points()] == [history.points[0].id, history.points[-1].id]
 
 
 async def test_damaged_policy_expires_nothing(history: History) -> None:
@@ -256,7 +265,7 @@ async def test_damaged_policy_expires_nothing(history: History) -> None:
     for suffix in "ab":
         history.files.contents[f"v/policy.{suffix}"][-3] ^= 1
     await history.restart()
-    history.vault.retention = Retention(last=1)
+    history.vault.rules = Rules(Retention(last=1))
     await history.vault.expire("v")
     assert len(await history.list_points()) == len(_CHANGES)
 

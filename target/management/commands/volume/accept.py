@@ -23,6 +23,7 @@ from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import check_backing_store
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.management.commands.newer_backups import present_with_backups
 from target.management.commands.snapshots import describe_wwid_loss
 from target.management.execution.context import Context, handles
 from target.model.management.plan import Loss, LossKind, Plan
@@ -53,11 +54,18 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
         if doubt is None:
             await _accept_lost_writes(context, array.volumes.get(name))
         else:
-            await context.present(await _plan(context, volume, doubt, request.same_data))
+            plan = await _plan(context, volume, doubt, request.same_data)
+            if isinstance(doubt, ForeignStore) and not request.same_data:
+                source = "" if _find_pair(array, volume) is None else array.config.peer_site_name
+                await present_with_backups(context, name, source, plan)
+            else:
+                await context.present(plan)
             await context.reloader.reapply()  # the original may be back, or another disk may have taken the path
             if (current := _find_cause(array, name)) is not None and current.args == doubt.args:
                 await _resolve(array, volume, current, has_same_data=request.same_data)
                 await context.reloader.reapply()
+                if isinstance(current, ChangedStore) and name in array.volumes:
+                    array.volumes[name].has_foreign_writes = True
     problem = str(_find_cause(array, name) or "")
     served = array.volumes.get(name)
     if served is not None and served.control is not None and served.control.replica.is_rolled_back:
