@@ -207,7 +207,7 @@ class Health(Message, frozen=True):
     title: str = Level.HEALTHY.label
     """The start of the headline, such as "NO SERVICE at paris"."""
     summary: str = ""
-    """The rest of the headline, such as the names of the affected volumes."""
+    """The rest of the headline, such as the cause and the names of the affected volumes."""
     since: float | None = None
     findings: tuple[Finding, ...] = ()
     sites: tuple[SiteSummary, ...] = ()

@@ -55,7 +55,11 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
             await berlin.kill()
             takeover = "If berlin is certainly off: pairvol pair takeover shop --force\n"
             await until_health(
-                paris.port, 2, "^NO SERVICE at paris since .*: db\n", "berlin +no answer since", takeover
+                paris.port,
+                2,
+                "^NO SERVICE at paris since .*: berlin: no answer; not served: db\n",
+                "berlin +no answer since",
+                takeover,
             )
             assert (await cli(paris.port, "status"))[0] == 0
             _, _, warning = await cli(paris.port, "pair", "takeover", "shop", "--force")
