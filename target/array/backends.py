@@ -32,6 +32,7 @@ from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import PairMarker, generate_volume_id
 
 if TYPE_CHECKING:
+    from target.backup.backed_volume import BackedVolume
     from target.ceph.connection import ImageName
     from target.ceph.gateway import Gateway
     from target.ceph.rbd_volume import RbdVolume
@@ -63,6 +64,8 @@ class Backend:
     """The mark of a replica, if the store is a file or block device."""
     content: Comparison | None = None
     """Set if the store has content samples. ``open_store`` replaces it with the result of comparing them."""
+    backed: BackedVolume | None = None
+    """The store over its recovery point, which ``open_store`` adds if the store lacks regions."""
 
     @property
     def persistent_id(self) -> str:

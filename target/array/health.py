@@ -32,7 +32,7 @@ from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
 from target.array.snapshots.sources import find_unfinished
 from target.array.volumes import ServedVolumes
-from target.configuration.volumes import RESTORING, VolumeConfig
+from target.configuration.volumes import Pending, VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import (
@@ -47,6 +47,7 @@ from target.model.health.facts import (
     Service,
     SiteFacts,
     SnapshotFacts,
+    UnfinishedPoint,
     VolumeFacts,
     WitnessFacts,
     name_volume,
@@ -93,6 +94,13 @@ _SERVICES = {
     HostService.HELD: Service.HELD,
     HostService.NONE: Service.REFUSED,
 }
+
+
+def _observe_point(volume: ServedVolume) -> UnfinishedPoint | None:
+    point = volume.config.source_point
+    if point is None or not volume.point_problem:
+        return None
+    return UnfinishedPoint(point.describe(), volume.point_problem, is_hidden=volume.config.pending is not None)
 
 
 def measure_file_systems(
@@ -451,7 +459,7 @@ class HealthMonitor:
             growth_problem="" if control is None else control.growth.problem,
             stale_hosts=tuple(sorted({nexus.initiator_name for nexus in unit.stale_nexuses})),
             unfinished_command=None
-            if config.pending is None or config.pending in RESTORING or has_catalog_problem
+            if config.pending in (None, Pending.RESTORE) or has_catalog_problem
             else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
@@ -459,6 +467,7 @@ class HealthMonitor:
             can_continue_restore=restore is None or restore.can_continue,
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
             is_managed=config.is_managed,
+            unfinished_point=None if volume is None else _observe_point(volume),
             missing_backup=self._find_missing_backup(config, group),
             quorum_hosts=self._list_quorum_hosts(config.lun) if is_won_by_claim else (),
             has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),

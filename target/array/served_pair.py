@@ -22,6 +22,7 @@ from target.array.backends import (
 )
 from target.array.peer import Peer
 from target.array.storage import Storage
+from target.backup.backed_volume import find_store
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import (
     configured_parameters,
@@ -66,7 +67,7 @@ def _may_have_lost_writes(replica: Replica) -> bool:
 
     Until that flush, acknowledged writes may turn out to be lost locally and to exist only on the peer.
     """
-    volume = cast(SnapshotVolume, replica.volume).backing
+    volume = find_store(cast(SnapshotVolume, replica.volume).backing)
     return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
 

@@ -5,6 +5,7 @@ Host I/O passes through these parts, from top to bottom::
     unit      the SCSI logical unit (LU)
     pair      the local replica, if the volume is paired; otherwise encryption and a test's write cache, if any
     filter    copy-before-write for snapshots
+    backed    copy-on-write over a recovery point, while the store of a promoted volume lacks regions
     backend   the backing store: memory, a file, a block device, NBD or RBD
 
 A volume comes into service in steps, so that a start or a reload can check all volumes before hosts see any:
@@ -42,7 +43,7 @@ from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair, check_backing_store
 from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory, check_not_misplaced, check_not_reserved
-from target.configuration.volumes import VolumeConfig
+from target.configuration.volumes import Pending, VolumeConfig
 from target.faults.write_cache import add_write_cache
 from target.replication.replica.throttle import Throttle
 from target.runtime.background_tasks import BackgroundTasks
@@ -63,6 +64,7 @@ from target.volumes.volume_identity import generate_volume_id, read_volume_id
 if TYPE_CHECKING:
     from target.array.peer import Peer
     from target.array.served_pair import ServedPair
+    from target.model.management.progress import Progress
     from target.replication.control.control import PairControl
     from target.replication.replica.replica import Replica
 
@@ -121,6 +123,10 @@ class ServedVolume:
         """True if hosts could use the volume before the array had a peer."""
         self.has_foreign_writes = False
         """True if its store was changed while the array did not serve it, until its backup has noted that."""
+        self.point_problem = "it was interrupted" if config.pending is Pending.RESTORE else ""
+        """The reason why the store does not get the remaining data of its ``source_point``."""
+        self.flattening: Progress | None = None
+        """The progress while the array copies that data in the background."""
         self._was_replica = was_replica
 
     @classmethod
@@ -358,6 +364,14 @@ class ServedVolume:
             self.unit.on_capacity_changed()
         log.info("volume %s has grown to %d bytes", self.name, size_bytes)
 
+    async def drop_backing(self) -> None:
+        """Use the flattened store directly, and delete its map. The site record must no longer have the point."""
+        if (backed := self.backend.backed) is not None:
+            self.backend = replace(self.backend, backed=None)
+            self.filter.bypass(self.store)
+            await backed.close_map()
+            await self._context.storage.delete_region_map(self.backend)
+
     async def set_wwid(self, wwid: str) -> None:
         """Durably start a new data generation: the hosts of the old WWID become stale. Raises MediumFailure."""
         if self.pair is not None and await self.pair.try_set_wwid(wwid):
@@ -482,10 +496,18 @@ async def open_store(
         elif was_served and found_id is None and backend.path is not None:  # the operator has created an empty file
             await storage.served_files.confirm(config, backend.volume_id)
         is_known = was_served or (not is_new and bool(context.snapshots.list_records(volume=config.name)))
+        is_backed = config.source_point is not None and config.source_point.is_backing
+        if is_backed:  # flattening writes below the snapshots, which would contradict the samples
+            backend = replace(backend, content=None)
         if backend.content is not None and is_known:
             async with asyncio.timeout(OPEN_TIMEOUT_SECONDS):
                 backend = replace(backend, content=await identity.examine_content(backend))
-        return replace(backend, side_files=await _open_side_files(context, config, backend, was_served=was_served))
+        backend = replace(backend, side_files=await _open_side_files(context, config, backend, was_served=was_served))
+        if not is_backed:
+            return backend
+        from target.array.backing_point import open_backed_volume  # see import_deferred_modules
+
+        return replace(backend, backed=await open_backed_volume(storage, config, backend))
     except TimeoutError:
         context.tasks.add(asyncio.create_task(close_unused_store(storage, backend)))  # it waits for the reads
         location = backend.path or config.remote_url
@@ -620,10 +642,15 @@ async def _open_filter(
         from target.ceph.rbd_volume import RbdVolume
 
         assert isinstance(store, RbdVolume)
-        native = RbdSnapshots(store, files, has_durable_catalog=context.storage.is_durable)
+        native = RbdSnapshots(
+            store,
+            files,
+            has_durable_catalog=context.storage.is_durable,
+            is_complete=lambda: backend.backed is None or backend.backed.is_complete,
+        )
     snapshot_filter = await snapshots.attach(
         name,
-        store,
+        backend.backed or store,
         files,
         native=native,
         problem=problem,

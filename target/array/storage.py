@@ -4,17 +4,20 @@ import asyncio
 import logging
 import tempfile
 from collections.abc import Callable
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.volume import Volume
 from target.array.backends import Backend, create_image, open_backend
 from target.configuration.array_identity import choose_serial
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.model.backup.protocol import VaultAccess
 from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, directory_beside
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
@@ -28,9 +31,11 @@ from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.state.verifications import Verifications
 from target.volumes.bitmap_file import BitmapFile
+from target.volumes.companion_files import REGION_MAP_SUFFIX
 from target.volumes.content_samples import Comparison, ContentRecord
 from target.volumes.file_volume import FileVolume
-from target.volumes.store_access import access_store
+from target.volumes.region_map import open_region_map
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.unflushed_writes import merge_ranges
 from target.volumes.volume_identity import write_volume_id
 
@@ -55,6 +60,8 @@ class Storage:
         for pair in metadata.load_known_pairs().values():  # its record says whether the replica has lost writes
             self.lost_writes.forget(pair.parameters.volume)
         self.sanitize = SanitizeStore(metadata, config.background_rate)
+        self.vault: VaultAccess | None = None
+        """The array's own vault, from which promoted volumes read, once that has started."""
         self._directory = directory
 
     @classmethod
@@ -100,7 +107,7 @@ class Storage:
         The ranges that a file has lost to writeback errors still count as lost when it is opened again.
         """
         try:
-            await backend.store.close()
+            await (backend.backed or backend.store).close()
         finally:
             await self.lost_writes.wait_until_saved()
 
@@ -120,6 +127,23 @@ class Storage:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self.state_dir / "snapshots" / backend.volume_id
         return SideFileDirectory(directory, f"{self.metadata.identity[:8]}-{backend.volume_id}")
+
+    async def open_region_map(self, backend: Backend, size_bytes: int, *, is_new: bool) -> Volume | None:
+        """Open or create the map of a promoted volume. Return None if nothing will read it. Raises OSError."""
+        path = self._locate_region_map(backend)
+        opening = partial(open_region_map, path, size_bytes, is_new=is_new)
+        return await access_store(path, opening, CHANGE_TIMEOUT_SECONDS, discard=FileVolume.close_now)
+
+    async def delete_region_map(self, backend: Backend) -> None:
+        """Delete the map of a volume whose record no longer has a point, if that is possible."""
+        path = self._locate_region_map(backend)
+        with suppress(OSError, UserError):  # it only wastes space
+            await access_store(path, path.unlink, CHANGE_TIMEOUT_SECONDS)
+
+    def _locate_region_map(self, backend: Backend) -> Path:
+        """Return a path beside the volume's file, so that a rollback of the state directory cannot hide writes."""
+        assert self.state_dir is not None, "a vault has a state directory"
+        return Path(f"{backend.regular_file or self.state_dir / backend.volume_id}{REGION_MAP_SUFFIX}")
 
     def restore_volume_id(self, path: Path, volume_id: str) -> None:
         """Give a file the ID that it has lost. Blocks; raises UserError."""

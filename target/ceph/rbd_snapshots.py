@@ -58,7 +58,15 @@ class RbdSnapshots:
 
     is_empty = True
 
-    def __init__(self, volume: RbdVolume, store: SideFileStore, *, has_durable_catalog: bool) -> None:
+    def __init__(
+        self,
+        volume: RbdVolume,
+        store: SideFileStore,
+        *,
+        has_durable_catalog: bool,
+        is_complete: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._is_complete = is_complete  # False while a promoted volume reads from its recovery point
         self.is_pinned = False
         self.on_changed: Callable[[], None] = lambda: None
         self._volume = volume
@@ -104,6 +112,11 @@ class RbdSnapshots:
         if not self._has_durable_catalog:
             raise UserError(
                 f"volume {record.volume}: its snapshots need --state-dir", fix=f"add that, or run {instead}"
+            )
+        if not self._is_complete():
+            raise UserError(
+                f"volume {record.volume}: its image does not have all data of its recovery point yet",
+                fix=f"first run pairvol volume flatten {record.volume}",
             )
         if self._volume.is_shared and not self._volume.is_open:
             raise UserError(

@@ -35,20 +35,12 @@ class SnapshotVolume:
         has_atomic_writes: bool = True,
         is_writing_now: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.backing = backing
         self.chain = chain
-        self.read = backing.read
-        self.flush = backing.flush
-        self.block_status = backing.block_status
-        for name in _UNFILTERED:
-            if hasattr(backing, name):
-                setattr(self, name, getattr(backing, name))
         if has_atomic_writes and isinstance(backing, AtomicVolume):
             self.write_atomic = self._write_atomic
         if isinstance(backing, BatchVolume):
             self.submit_writes = self._submit_writes
         self._cached = backing if isinstance(backing, CachedVolume) else None
-        self._direct = backing if isinstance(backing, DirectVolume) else None
         self._is_writing_now = is_writing_now
         self._in_flight = 0
         self._waiting_batches = RunningTasks()
@@ -63,6 +55,18 @@ class SnapshotVolume:
         self.zeroing: Callable[[int, int], AbstractAsyncContextManager[None]] = lambda offset, length: nullcontext()
         """Returns the context in which to unmap or zero a range, given as offset and length in bytes."""
         chain.on_changed = self._bind_methods
+        self.bypass(backing)
+
+    def bypass(self, backing: Volume) -> None:
+        """Send I/O straight to ``backing`` from now on. It must have the data and the interfaces of the present one."""
+        self.backing = backing
+        self.read = backing.read
+        self.flush = backing.flush
+        self.block_status = backing.block_status
+        for name in _UNFILTERED:
+            if hasattr(backing, name):
+                setattr(self, name, getattr(backing, name))
+        self._direct = backing if isinstance(backing, DirectVolume) else None
         self._bind_methods()
 
     @property

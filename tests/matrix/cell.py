@@ -73,7 +73,8 @@ class _Trial:
         self._check = installation.check
         self._has_succeeded = False
         self._is_restore = cell.invocation.command.endswith(" restore") and not cell.invocation.restored_as
-        self._has_vault = cell.state.needs_vault or cell.invocation.command.startswith("backup ")
+        self._has_vault = cell.state.needs_vault or cell.invocation.is_at_vault
+        self._has_vault |= cell.invocation.command.startswith("backup ")
 
     @property
     def _site(self) -> ManagedSite:

@@ -79,6 +79,10 @@ class Invocation:
 # Preparations
 
 
+async def _start_drill(installation: Installation) -> None:
+    await installation.oslo.manage("backup promote", name="db", new_name="drill")
+
+
 async def _take_snapshots(installation: Installation) -> None:
     """Take two snapshots, so that a restore of either and the deletion of ``new`` need space."""
     db = installation.db
@@ -429,6 +433,7 @@ INVOCATIONS = [
     _at_vault("backup-hold", "backup hold db {point}"),
     _at_vault("backup-release", "backup release db {point}"),
     _at_vault("backup-expect", f"backup expect db --every {RARELY}"),
+    _at_vault("volume-flatten", "volume flatten drill", prepare=_start_drill, restored_as="drill"),
     _at_vault("backup-keep", "backup vault --keep 300s", _has_new_retention, needed_in=_READABLE_VAULT),
     _at_vault("backup-rotate", "backup vault --rotate", expect=_expect_token, follow_up="backup add db {token}"),
     Invocation(

@@ -11,6 +11,7 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.harness.processes import running
 from target.harness.waiting import wait_until
 from target.model.api import JsonObject
+from tests.matrix.installation import run_tool
 from tests.support.pair_of_arrays import read_cdb, write_cdb
 
 SIZE_BYTES = 4 << 20
@@ -49,6 +50,15 @@ async def running_installation(directory: Path, keep: str = "400s") -> AsyncIter
         for name in ("db", "log"):
             await sites.berlin.manage("volume add", name=name, size=str(SIZE_BYTES), mode="active/active", group="shop")
         yield Installation(sites, oslo, token)
+
+
+@asynccontextmanager
+async def small_file_system(path: Path) -> AsyncIterator[None]:
+    await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", "size=32M,mode=700", "tmpfs", path)
+    try:
+        yield
+    finally:
+        await run_tool("umount", "--lazy", path)
 
 
 async def find_volume(site: ManagedSite, name: str) -> JsonObject:

@@ -50,7 +50,7 @@ example:
   berlin$ pairvol backup add shop TOKEN --every 5min"""
 
 _RESTORE_EPILOG = """\
-With --as, or if none of the volumes exists, this adds local volumes. Otherwise it restores in place, like pairvol
+With --as, or if a volume no longer exists, this adds a local one. Otherwise it restores in place, like pairvol
 snapshot restore: ALL WRITES SINCE THE RECOVERY POINT ARE LOST at both sites, and the volumes get new WWIDs. A volume
 whose disk is lost gets a new store, and a site whose peer is lost takes over. Nothing changes until the vault has
 verified the point. An interrupted restore continues by itself.
@@ -61,8 +61,8 @@ examples:
   pairvol backup restore shop latest --vault TOKEN"""
 
 _PROMOTE_EPILOG = """\
-Run this at the vault. It copies the recovery point to new local volumes, which have new WWIDs and no reservations. The
-recovery points stay.
+Run this at the vault. It adds local volumes, which have new WWIDs and no reservations, and serve the recovery point at
+once. Their writes never change the point. If there is room, its data is copied in the background, except with --as.
 
 example:
   pairvol backup promote shop"""
@@ -104,7 +104,7 @@ def _add_promote_arguments(parser: argparse.ArgumentParser, *, needs_point: bool
     text = f"a recovery point from pairvol backup list, the unique start of one, or {LATEST}"
     parser.add_argument("point", nargs=None if needs_point else "?", default=LATEST, metavar="POINT", help=text)
     parser.add_argument("--as", dest="new_name", metavar="NEW", help="add the volume NEW or, for a group, NEW-VOLUME")
-    text = "the directory for the files of new volumes (default: the state directory)"
+    text = "the directory for the files of new volumes (default: the site's default store)"
     parser.add_argument("--directory", type=os.path.abspath, metavar="DIR", help=text)
 
 
@@ -203,19 +203,28 @@ def _format_restored(result: BackupRestoreResult) -> str:
 
 def _format_volumes(result: BackupRestoreResult) -> str:
     point = f"recovery point {result.point.point}"
+    parts = []
     if result.restored is not None:
         written = format_bytes(result.restored.restored_bytes)
         title = f"{result.restored.name} restored to {point}: {written} written"
         if result.restored.is_aborted:
             title = f"the restore of {result.restored.name} to {point} is aborted"
-        return format_restored_volumes(result.restored, title)
+        parts.append(format_restored_volumes(result.restored, title))
+    if result.added:
+        parts.append(_format_added(result, point))
+    return "\n".join(parts)
+
+
+def _format_added(result: BackupRestoreResult, point: str) -> str:
     options = " ".join(f"--volume {each.name}" for each in result.added)
     lines = [
         f"{point} of {result.point.name} restored as local volumes:",
         *(f"  volume {each.name}: LUN {each.lun}, WWID {each.wwid}" for each in result.added),
+        *(f"note: {each}" for each in result.notes),
         f"Give them to a host with: pairvol host add HOST {options}",
         "If this is the only site, add a second with: pairvol site token, and then pairvol witness set TOKEN",
-        "With two sites, replicate each with: pairvol volume set VOLUME --active-active",
+        "With two sites, replicate them with:",
+        *(f"  {each}" for each in result.replicate_commands),
     ]
     if result.needs_backup:
         lines.append("Health warns while they have no backup. Add one with: pairvol backup add NAME TOKEN")

@@ -24,12 +24,14 @@ from target.model.management.stores import (
 )
 from target.model.management.volumes import (
     VOLUME_ADD,
+    VOLUME_FLATTEN,
     VOLUME_GROW,
     VOLUME_LIST,
     VOLUME_REMOVE,
     VOLUME_SET,
     ListedVolume,
     VolumeAddRequest,
+    VolumeFlattenResult,
     VolumeGrowResult,
     VolumeListResult,
     VolumeRemoveResult,
@@ -246,6 +248,15 @@ def _format_grown(result: VolumeGrowResult) -> str:
     )
 
 
+def _add_flatten_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+
+
+def _format_flattened(result: VolumeFlattenResult) -> str:
+    zeroed = f"; zeros have replaced {result.zeroed}" if result.zeroed else ""
+    return f"volume {result.name} depends on no recovery point: {format_bytes(result.copied_bytes)} copied{zeroed}"
+
+
 def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument("--site", required=True, help="the site whose replica moves")
@@ -316,6 +327,12 @@ COMMANDS = [
         _add_grow_arguments,
         epilog=_GROW_EPILOG,
         replaced_options=_SIZE_ADVICE,
+    ),
+    array_command(
+        VOLUME_FLATTEN,
+        "copy the data that a promoted volume still reads from its recovery point",
+        _format_flattened,
+        _add_flatten_arguments,
     ),
     array_command(
         VOLUME_MOVE,

@@ -32,11 +32,9 @@ from target.backup.copier import Copier
 from target.backup.transfer import Upload
 from target.configuration.pairs import describe_member
 from target.management.backup.provenance import DAMAGED_STATES, Marks, describe_data, list_source_epochs, observe
-from target.management.backup.restored_volumes import settle_volumes
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.reconcile.shared_catalog import SharedCatalog
-from target.management.reconcile.site_volume import SiteVolume
 from target.management.setup.vault_settings import load_settings
 from target.model.backup.lineage import Mark, continue_line, list_newer
 from target.model.backup.periods import find_period
@@ -473,18 +471,15 @@ class Scheduler:
         self._tasks = RunningTasks()
         self.snapshots: dict[str, _SnapshotJob] = {}
         self.backups: dict[str, BackupJob] = {}
-        hidden = (each.name for each in reloader.config.volumes if each.pending is not None)
-        self._hidden_at_start = [SiteVolume(array, reloader, name) for name in hidden]
         self._marks = Marks(reloader.files)
         settings = load_settings(reloader.files)
         self.vault_service = None if settings is None else VaultService(array, reloader, settings)
 
     async def start(self) -> None:
-        """Listen as a vault, follow the schedules, and settle an interrupted restore. Raises UserError."""
+        """Listen as a vault, and follow the schedules. Raises UserError."""
         if self.vault_service is not None:
             await self.vault_service.start()
         self._tasks.add(asyncio.create_task(self._run()))
-        self._tasks.add(asyncio.create_task(settle_volumes(self._hidden_at_start)))
 
     async def stop(self) -> None:
         await self._tasks.stop()

@@ -148,7 +148,7 @@ class VaultClient:
     """The ``VaultAccess`` of the vault that has issued ``token``. A ``with`` block closes its connections."""
 
     def __init__(self, token: VaultToken, site: str = "") -> None:
-        self._token = token
+        self.token = token
         self._label = f"vault {site} ({token.address})" if site else f"vault {token.address}"
         self._data_pool = [_PoolSlot() for _ in range(CONNECTIONS_PER_POOL)]
         self._control_pool = [_PoolSlot() for _ in range(CONNECTIONS_PER_POOL)]
@@ -212,12 +212,12 @@ class VaultClient:
 
     async def _open(self) -> _Connection:
         try:
-            dialed = await dial(self._token.address, self._token.fingerprint, buffer_bytes=_MAX_REQUEST_BYTES)
+            dialed = await dial(self.token.address, self.token.fingerprint, buffer_bytes=_MAX_REQUEST_BYTES)
         except WrongServer:
             raise UserError("it has not issued this token", fix=_TOKEN_FIX) from None
         connection = _Connection(dialed.reader, dialed.writer)
         try:
-            await connection.call((PROTOCOL_VERSION, self._token.secret), Done)
+            await connection.call((PROTOCOL_VERSION, self.token.secret), Done)
         except BaseException:
             connection.abort()
             raise

@@ -5,6 +5,7 @@ import logging
 import secrets
 import time
 from collections.abc import Iterator
+from functools import partial
 
 from storage_model.errors import UserError
 from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
@@ -36,7 +37,9 @@ class VaultService:
         self._started_at = time.time()
         self._files = VaultDirectory(self._store.state_dir / VAULT_DIRECTORY, is_writable=True)
         self._tasks = BackgroundTasks("vault")
-        self.vault = Vault(self._site, self._files, settings.rules, time.time, lambda: secrets.token_hex(16))
+        new_id = partial(secrets.token_hex, 16)
+        self.vault = Vault(self._site, self._files, settings.rules, time.time, new_id, partial(_list_pins, reloader))
+        array.storage.vault = self.vault
         self.scrubber = Scrubber(self.vault, time.time)
         path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
         try:
@@ -106,3 +109,8 @@ class VaultService:
                     announced_seconds=points[-1].every_seconds if points else 0,
                     newer=next((NewerPoint.of(each, self._site) for each in reversed(points) if each.unresolved), None),
                 )
+
+
+def _list_pins(reloader: Reloader) -> dict[str, str]:
+    """Return a volume of this site that needs a recovery point, by the ID of that point."""
+    return {each.source_point.id: name for name, each in reloader.record.volumes.items() if each.source_point}

@@ -38,6 +38,9 @@ def list_background_work(context: Context) -> Iterator[Work]:
     for restore in array.restores.running.values():
         command = restore.subject.command
         yield Work(command, restore.progress, f"to give up the restore, run pairvol {command} --abort")
+    for volume in array.volumes.values():
+        if volume.flattening is not None:
+            yield Work(f"flatten {volume.name}", volume.flattening, "wait for its end; it stops if space gets short")
     for job in () if array.config.state_dir is None else context.scheduler.backups.values():
         if (status := job.status).total_bytes is not None:
             progress = Progress(f"backing up {job.name}", status.done_bytes, status.total_bytes)

@@ -21,6 +21,21 @@ from target.model.management.progress import Progress
 _MAX_SUGGESTIONS = 3
 
 
+async def _list_points(vault: VaultAccess, name: str) -> Sequence[RecoveryPoint]:
+    """Return the points of the backup ``name``, or else the parts of other backups with that volume, oldest first."""
+    if points := (await vault.call(LIST, ListRequest(name))).points:
+        return points
+    volume, _, source = name.partition("@")
+    parts: list[RecoveryPoint] = []
+    for newest in (await vault.call(LIST, ListRequest())).points:
+        if newest.name.partition("@")[2] == source:
+            points = (await vault.call(LIST, ListRequest(newest.name))).points
+            found = [part for each in points if (part := select_volumes(each, [volume])).volumes]
+            unreadable = [each for each in points if not each.volumes]  # they may have the volume too
+            parts += found and found + unreadable
+    return sorted(parts, key=lambda each: each.created_at)
+
+
 def select_volumes(point: RecoveryPoint, names: Collection[str]) -> RecoveryPoint:
     """Return the part of ``point`` with the volumes ``names``, and only their damage."""
     damaged = {name: ranges for name, ranges in point.damaged.items() if name in names}
@@ -32,7 +47,7 @@ def select_volumes(point: RecoveryPoint, names: Collection[str]) -> RecoveryPoin
 
 async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoint | None:
     """Return the point whose name is or starts with the requested one, or None if there are none. Raises UserError."""
-    if not (points := (await vault.call(LIST, ListRequest(request.name))).points):
+    if not (points := await _list_points(vault, request.name)):
         return None
     point = choose_latest(points) if request.point == LATEST else select_point(points, request.name, request.point)
     if not point.volumes:
@@ -54,7 +69,12 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
 
 
 async def download_point(
-    context: Context, vault: VaultAccess, point: RecoveryPoint, targets: Mapping[str, VolumeImage]
+    context: Context,
+    vault: VaultAccess,
+    point: RecoveryPoint,
+    targets: Mapping[str, VolumeImage],
+    *,
+    accepts_damage: bool = False,
 ) -> RecoveryPoint:
     """Like ``download``, with progress. ``--force`` accepts damage, so the command's result must have this result."""
 
@@ -62,7 +82,7 @@ async def download_point(
         return Progress(f"copying {describe_point(point)}", copier.done_bytes, copier.total_bytes)
 
     copier = Copier()
-    work = download(vault, point, targets, copier, accepts_damage=context.is_forced)
+    work = download(vault, point, targets, copier, accepts_damage=accepts_damage or context.is_forced)
     return await report_while(context, work, describe_progress)
 
 

@@ -18,6 +18,7 @@ from target.management.commands import (
     pairs,
     reattach,
     restore,
+    restored_volumes,
     schedules,
     site,
     snapshots,
@@ -25,7 +26,7 @@ from target.management.commands import (
     vault_policy,
     witness,
 )
-from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
+from target.management.commands.volume import accept, add, facts, flatten, grow, image_import, move, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Intent, Operation, Step
@@ -44,6 +45,7 @@ _MODULES = (
     context,
     exports,
     facts,
+    flatten,
     grants,
     grow,
     hosts,
@@ -57,6 +59,7 @@ _MODULES = (
     volume_set,
     move,
     restore,
+    restored_volumes,
     schedules,
     site,
     snapshots,

@@ -97,6 +97,14 @@ def list_candidates(hosts: Collection[QuorumHost]) -> list[str]:
     return [host.name for host in candidates]
 
 
+class UnfinishedPoint(Message, frozen=True):
+    """The ``problem`` that keeps the store of a new volume from getting all data of its recovery ``point``."""
+
+    point: str
+    problem: str
+    is_hidden: bool
+
+
 class VolumeFacts(Message, frozen=True):
     """One volume. ``pair`` is the name of its pair, or "" if none is configured."""
 
@@ -148,6 +156,7 @@ class VolumeFacts(Message, frozen=True):
     is_managed: bool = True
     """False if the volume is hand-written, so that no command changes its settings."""
     group: str = ""
+    unfinished_point: UnfinishedPoint | None = None
 
 
 class AccessFacts(Message, frozen=True):

@@ -90,6 +90,8 @@ class Kind(StrEnum):
     SNAPSHOT_EVICTED = "snapshot_evicted"
     BACKUP_NEWER = "backup_newer"
     BACKUP_DAMAGED = "backup_damaged"
+    RESTORE_UNFINISHED = "restore_unfinished"
+    NOT_FLATTENED = "not_flattened"
     BACKUP_MISSING = "backup_missing"
     SNAPSHOT_INVALID = "snapshot_invalid"
     EXPORT_FAILED = "export_failed"

@@ -88,6 +88,24 @@ def check_missing_backups(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
                 )
 
 
+def check_unfinished_points(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield a finding for each new volume that cannot get the remaining data of its recovery point."""
+    for site in sites:
+        for volume in site.volumes:
+            if (unfinished := volume.unfinished_point) is None:
+                continue
+            name = volume.name
+            if unfinished.is_hidden:
+                kind = Kind.RESTORE_UNFINISHED
+                text = f"hidden from hosts until the restore of {unfinished.point} can continue"
+                fix = Fix(f"To give it up, run at {site.name}", f"pairvol volume remove {name} --erase --force")
+            else:
+                kind = Kind.NOT_FLATTENED
+                text = f"still depends on {unfinished.point}"
+                fix = Fix(f"To end that, run at {site.name}", f"pairvol volume flatten {name}")
+            yield Finding(kind, name, text, unfinished.problem, site=site.name, volumes=(name,), fixes=(fix,))
+
+
 def _is_overdue(status: ScheduleStatus, now: float) -> bool:
     """A recovery point dates from the start of its transfer, so the next transfer gets a second interval to finish."""
     allowed_seconds = status.every_seconds * (1 if status.kind is ScheduleKind.SNAPSHOT else 2)

@@ -230,6 +230,10 @@ class BackupRestoreResult(Message, frozen=True):
     restored: RestoreResult | None = None
     needs_backup: bool = False
     """True if the ``added`` volumes succeed the original ones, so that health expects a backup of them."""
+    notes: tuple[str, ...] = ()
+    """The ways in which the ``added`` volumes differ from those of the point."""
+    replicate_commands: tuple[str, ...] = ()
+    """For each ``added`` volume, the command that replicates it again."""
 
 
 class VerifyResult(Message, frozen=True):

@@ -46,7 +46,7 @@ class Invocation:
         """Start the vault if it is needed, and run the lines of ``prepare``. Return the complete command line."""
         token = await world.start_vault() if self.needs_vault else ""
         for line in self.prepare:
-            await world.must(await _fill_in(world, line, token))
+            await world.must(await _fill_in(world, line, token), VAULT if line == _DRILL else "berlin")
             await asyncio.sleep(START_SECONDS if self.needs_vault else 0)  # a new backup sends its first point
         return await _fill_in(world, self.line, token)
 
@@ -66,6 +66,8 @@ _ADD_OTHER = f"host add {_OTHER} --volume db"
 _SCHEDULE = "snapshot schedule log --every 1h --keep 2"
 _BACKUP = "backup add log {token} --every 52w"
 _END = "backup remove log --force"
+_DRILL = "backup promote log --as drill"
+"""The only line of a preparation that runs at the vault."""
 _BACKUP_DB = "backup add db {token} --every 52w"
 _BACKUP_SOLO = "backup add solo {token} --every 52w"
 
@@ -114,6 +116,7 @@ INVOCATIONS = (
     Invocation(
         "backup-delete", "backup delete log --all --force", site=VAULT, prepare=(_BACKUP, "backup run log", _END)
     ),
+    Invocation("flatten", "volume flatten drill", site=VAULT, prepare=(_BACKUP, _DRILL)),
     Invocation("backup-remove", "backup remove log --force", prepare=(_BACKUP,)),
     Invocation("backup-hold", "backup hold log {point}", site=VAULT, prepare=(_BACKUP, "backup run log")),
     Invocation("backup-release", "backup release log latest --force", site=VAULT, prepare=(_BACKUP, "backup run log")),

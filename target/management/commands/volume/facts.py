@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.options.sizes import format_exact_size
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from target.array.portals import list_portals
@@ -184,14 +185,17 @@ async def probe_data(context: Context, request: VolumeRequest) -> bool:
     """Return whether the online volume has data, by the same test as ``pairvol cci paircreate``."""
     volume = context.array.volumes[request.name]
     await volume.check_responds()
-    return await has_data(volume.store)
+    return await has_data(volume.filter)
 
 
 @step("volume.measure-data", is_read_only=True)
 async def measure_data(context: Context, request: VolumeRequest) -> int:
     """Return the bytes that a thin copy of the volume or pair needs, or 0 if that is unknown."""
     name = next((pair.volume for pair in context.reloader.config.pairs if pair.name == request.name), request.name)
-    return await measure_allocation(open_volume(context, name).path)
+    served = context.array.volumes.get(name)
+    backed = None if served is None else served.backend.backed
+    missing_bytes = 0 if backed is None else REGION_BYTES * len(await backed.list_missing_data())
+    return missing_bytes + await measure_allocation(open_volume(context, name).path)
 
 
 async def inspect_sites(sites: Iterable[Site], name: str) -> list[InspectedSite]:
