@@ -1,9 +1,11 @@
 """The persisted description of a snapshot."""
 
+from collections.abc import Sequence
 from enum import Enum
 
 from storage_model.errors import UserError
 from storage_model.formats import Message, Stored, Unsigned, required
+from storage_model.pair.extents import Extents
 
 MAX_SNAPSHOTS = 64
 """The limit for the snapshots that operators take of one volume."""
@@ -13,6 +15,7 @@ RESYNC_IMAGE_NAME = "resync-image"
 TRANSFER_NAME = "backup-transfer"
 RESERVE_FRACTION = 0.05
 MAX_RESERVE_BYTES = 4 << 30
+_MAX_NAMED_RANGES = 8
 
 
 def compute_reserve_bytes(total_bytes: int) -> int:
@@ -137,6 +140,8 @@ class SnapshotRecord(Stored, frozen=True):
     size_bytes: int
     problem: str = ""
     export: SnapshotExport | None = required(None)
+    lost: Extents = ()
+    """Byte ranges that cover the regions which the volume could not read when they were overwritten."""
     restore: RestoreIntent | None = None
     """Set while the volume may be a mix of this snapshot and later data, also if the snapshot has become INVALID."""
 
@@ -149,3 +154,14 @@ class SnapshotRecord(Stored, frozen=True):
     def is_restore_failed(self) -> bool:
         """True if the snapshot became INVALID while it was RESTORING."""
         return self.state is SnapshotState.INVALID and self.restore is not None
+
+
+def describe_lost_regions(records: Sequence[SnapshotRecord]) -> str:
+    """Return the ranges that the usable snapshot with ``records`` has lost to bad blocks, or ""."""
+    ranges = [
+        f"{end - start} bytes at offset {start} of volume {each.volume}"
+        for each in records
+        for start, end in (each.lost if each.is_usable else ())
+    ]
+    hidden = len(ranges[_MAX_NAMED_RANGES:])
+    return ", ".join(ranges[:_MAX_NAMED_RANGES]) + (f" and {hidden} more ranges" if hidden else "")

@@ -199,6 +199,8 @@ class WriteFlag(IntFlag):
     """The write of a WRITE ATOMIC. The receiver applies all of it or none, if its volume supports that."""
     ALLOCATE = 32
     """With ZEROS: write zeros, which take space, instead of unmapping the range."""
+    PRESERVED = 64
+    """Of a READ for the S-VOL's snapshots: the P-VOL repairs nothing, and refuses unless the range is in sync."""
 
 
 class StateFlag(IntFlag):

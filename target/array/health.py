@@ -25,7 +25,7 @@ from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
-from storage_model.snapshot import SnapshotKind, SnapshotRecord
+from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
 from target.array.offline_volumes import OfflineCause
 from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
@@ -195,6 +195,7 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
             sum(map(snapshots.get_used_bytes, records)),
             is_resync_image=records[0].kind is SnapshotKind.RESYNC,
             problem=next((each.problem for each in records if each.problem), ""),
+            lost=describe_lost_regions(records),
             exported_to=next((each.export.host for each in records if each.export), ""),
             export_problem=_find_export_problem(snapshots, exports, records),
             is_restore_failed=any(each.is_restore_failed for each in records),

@@ -9,8 +9,9 @@ from typing import Protocol
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.digests import compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.volume import Buffer, Extent
+from storage_model.volume import Buffer, Extent, MediumFailure
 from target.model.backup.protocol import (
+    BATCH_REGIONS,
     HASH,
     READ,
     SCAN,
@@ -24,8 +25,11 @@ from target.runtime.background_tasks import gather_all
 from target.snapshots.interfaces import VolumeSnapshots
 from target.snapshots.side_file import count_regions, list_runs, locate_run
 from target.snapshots.snapshot_volume import SnapshotVolume
+from target.snapshots.write_back import read_with_zeros
 from target.volumes.scattered_reads import read_ranges
 
+MAX_UNREADABLE_REGIONS = 1024
+"""The most regions (64 MiB) of a volume that a backup lists as missing."""
 _MIN_DATA_REGIONS = 16
 """The regions that a scan skips once it has found data, which limits its time on a fragmented file."""
 _HASHED_PER_TURN = 8
@@ -148,13 +152,34 @@ class SnapshotImage(_LocalImage):
         found: list[Buffer] = [b""] * len(ranges)
 
         async def read(index: int) -> None:
-            found[index] = await self.chain.read(self.number, *ranges[index])
+            found[index] = await self._read_range(*ranges[index])
 
         await gather_all(read(index) for index, (_, length) in enumerate(ranges) if length)
         return found
 
+    async def _read_range(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return await self.chain.read(self.number, offset_bytes, length_bytes)
+
     async def _block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         return await self.chain.block_status(self.number, offset_bytes, length_bytes)
+
+
+@dataclass(frozen=True)
+class SalvagedSnapshotImage(SnapshotImage):
+    """A ``SnapshotImage`` whose lost regions read as zeros. It adds them to ``lost``.
+
+    It raises MediumFailure if they are so many that the whole disk seems to have failed.
+    """
+
+    lost: DirtyBitmap
+
+    async def _read_range(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return await read_with_zeros(self.chain, self.number, offset_bytes, length_bytes, self._add_lost)
+
+    def _add_lost(self, region: int) -> None:
+        self.lost.set_each([region])
+        if len(self.lost) > min(MAX_UNREADABLE_REGIONS, self.lost.region_count // 2):
+            raise MediumFailure(f"the disk cannot read {len(self.lost)} regions, so it seems to have failed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +202,12 @@ class VaultImage:
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
         await self.vault.call(WRITE, WriteRequest(self.name, self.id, self.volume, regions, data))
+
+    async def mark_missing(self, regions: list[int]) -> None:
+        """List ``regions`` of the running transfer as damaged, because the source cannot read them."""
+        for first in range(0, len(regions), BATCH_REGIONS):
+            batch = regions[first : first + BATCH_REGIONS]
+            await self.vault.call(WRITE, WriteRequest(self.name, self.id, self.volume, batch, None, is_missing=True))
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from hashlib import sha256
 from itertools import groupby
 from typing import NamedTuple, TypeAlias
 
-from storage_model.pair.digests import DIGEST_BYTES, ZEROS, compute_digests
+from storage_model.pair.digests import DIGEST_BYTES, UNREADABLE, ZEROS, compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import Buffer
 from target.backup.files import COPIES, Place, VaultFiles
@@ -32,6 +32,8 @@ HOLE: Reference = bytes(REFERENCE_BYTES)
 """The reference to zeros."""
 LOST: Reference = b"\xff" * REFERENCE_BYTES
 """The reference to data below an unreadable node. Its digest is ``UNREADABLE``."""
+MISSING: Reference = bytes(REFERENCE_BYTES - DIGEST_BYTES) + UNREADABLE
+"""The reference to a region that the source could not read. No pack has its number, 0."""
 NodeCache: TypeAlias = OrderedDict[tuple[str, Reference], bytes]
 """The most recently used nodes, by the name of their backup and their reference."""
 

@@ -13,7 +13,7 @@ from storage_model.pair.digests import UNREADABLE, ZEROS
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import Buffer
 from target.backup.archive import Archive
-from target.backup.packs import HOLE, LOST, OpenPack, Reference, Slot
+from target.backup.packs import HOLE, LOST, MISSING, OpenPack, Reference, Slot
 from target.backup.stored_point import StoredPoint, choose_label
 from target.backup.stored_volume import StoredVolume, list_marked
 from target.model.backup.protocol import Base, BeginRequest
@@ -42,6 +42,7 @@ class Receiver:
         self.started_at = self._checkpoint_at = clock()
         self.region_counts = {each.name: count_regions(each.size_bytes) for each in request.volumes}
         self._changes: dict[str, dict[int, Reference]] = {name: {} for name in self.region_counts}
+        self._missing = {each.name: DirtyBitmap(each.size_bytes) for each in request.volumes}
         self._bases: dict[str, StoredVolume] = {}
         for shape in request.volumes:
             base = archive.find_base(shape.name)
@@ -104,6 +105,15 @@ class Receiver:
         if is_due or sum(map(len, self._changes.values())) >= CHECKPOINT_REGIONS:
             await self.checkpoint()
 
+    async def mark_missing(self, volume: str, regions: Sequence[int]) -> None:
+        """Keep earlier data out of ``regions``, which the source cannot read. The next transfer asks for them again."""
+        if any(self._changes[volume].get(each, HOLE) != HOLE for each in regions):
+            await self.checkpoint()  # so that a manifest owns the data that is overwritten
+        self._changes[volume] |= dict.fromkeys(regions, MISSING)
+        self._missing[volume].set_each(regions)
+        if sum(map(len, self._changes.values())) >= CHECKPOINT_REGIONS:
+            await self.checkpoint()
+
     async def checkpoint(self) -> None:
         """Make all data that has arrived durable."""
         if any(self._changes.values()):
@@ -114,14 +124,14 @@ class Receiver:
         self._checkpoint_at = self._clock()
 
     async def commit(self) -> StoredPoint:
-        """End the transfer with a recovery point. Raises UserError if that would be damaged."""
+        """End the transfer with a recovery point. Raises UserError if the vault's own data is damaged."""
         point = await self._add_manifest(choose_label(self.started_at, [each.label for each in self._archive.points]))
         if point.is_checkpoint:
             raise UserError("it has found damaged data during the transfer", fix="try again, which replaces that data")
         return point
 
     async def _add_manifest(self, label: str) -> StoredPoint:
-        """Add the point ``label``. Add a checkpoint instead if that is "", or if the data has damage."""
+        """Add the point ``label``. Add a checkpoint instead if that is "", or if the vault has damaged it."""
         roots = {}
         damage = {}
         for name, changes in self._changes.items():
@@ -135,9 +145,12 @@ class Receiver:
                 lost.set_range(run)
             for region in changes if lost else ():
                 lost.clear(region)
-        point = StoredPoint(self._archive.name, self._pack.number, "" if any(damage.values()) else label)
+            lost.union(self._missing[name])
+        missing_regions = sum(map(len, self._missing.values()))
+        is_damaged = sum(map(len, damage.values())) > missing_regions
+        point = StoredPoint(self._archive.name, self._pack.number, "" if is_damaged else label)
         request = replace(self.request, tracked={})
-        point.set_manifest(Manifest(self.id, request, self.started_at, self.received_bytes, roots))
+        point.set_manifest(Manifest(self.id, request, self.started_at, self.received_bytes, roots, missing_regions))
         for name, lost in damage.items():
             for run in list_marked(lost):
                 point.mark(name, run, is_lost=True)

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import count
 
@@ -102,7 +103,10 @@ class StoredPoint:
             every_seconds=request.every_seconds,
             contents={name: "" if root == HOLE else root.hex() for name, root in manifest.roots.items()},
         )
-        return with_damage(point, self._lost)
+        point = with_damage(point, self._lost)
+        if manifest.missing_regions and manifest.missing_regions == sum(map(len, self._lost.values())):
+            return replace(point, problem=f"{point.problem}, which {request.site} could not read", is_as_sent=True)
+        return point
 
 
 def parse_file_name(name: str, file_name: str) -> StoredPoint | None:

@@ -5,7 +5,8 @@
    since which it has tracked changes. The vault returns the regions that differ from that point, or are damaged.
 2. The source takes a snapshot of the group. At the same instant, each ``ChangeTracker`` returns its changed regions.
 3. The source compares and copies both sets of regions. Without a base that the vault has, it compares all regions.
-   The vault has the digests in its trees, so it reads no data.
+   The vault has the digests in its trees, so it reads no data. A region that neither replica can read becomes damage
+   of the new point.
 4. COMMIT makes the vault write a manifest, which is the recovery point. The source deletes its snapshot.
 
 The source stores nothing about a transfer, so a crash, a failover and a restored vault need no recovery.
@@ -19,7 +20,7 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import TRANSFER_NAME, SnapshotKind, SnapshotState
 from target.backup.copier import Copier, select_all
-from target.backup.images import SalvagedImage, SnapshotImage, VaultImage, VolumeImage
+from target.backup.images import SalvagedImage, SalvagedSnapshotImage, VaultImage, VolumeImage
 from target.model.backup.damage import with_damage
 from target.model.backup.protocol import (
     BEGIN,
@@ -105,14 +106,21 @@ class Upload:
         async with temporary_snapshot(self.snapshots, list(shapes), self.name, on_snapshot_point) as number:
             self.copier.total_bytes = REGION_BYTES * sum(len(each.regions) for each in plans)
             for plan in plans:
-                source = SnapshotImage(plan.shape.size_bytes, self.snapshots.get_snapshots(plan.volume), number)
-                target = VaultImage(self.vault, self.name, begun.id, plan.shape.name)
-                await self.copier.copy(source, target, plan.regions)
+                await self._send(plan, number, begun.id)
             self.snapshots.require_state(number, SnapshotState.VALID)
         point = await self.vault.call(COMMIT, PointRequest(self.name, begun.id))
         for plan in plans:
             plan.tracker.on_committed(point.id)
         return point
+
+    async def _send(self, plan: _VolumePlan, number: int, transfer: str) -> None:
+        """Make one volume of ``transfer`` equal to the snapshot ``number``, or list its regions as missing."""
+        size_bytes = plan.shape.size_bytes
+        chain = self.snapshots.get_snapshots(plan.volume)
+        source = SalvagedSnapshotImage(size_bytes, chain, number, DirtyBitmap(size_bytes))
+        target = VaultImage(self.vault, self.name, transfer, plan.shape.name)
+        await self.copier.copy(source, target, plan.regions)
+        await target.mark_missing(list(source.lost))
 
     def _find_tracker(self, name: str, now: float) -> ChangeTracker:
         """Return the volume's tracker. Start a new one if it has none that can be trusted."""

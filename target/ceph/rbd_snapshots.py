@@ -20,7 +20,7 @@ from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotReco
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError
 from target.ceph.connection import ImageUnusable
 from target.ceph.rbd_volume import MAX_STATUS_OBJECTS, RbdVolume
-from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
+from target.snapshots.interfaces import Invalidate, ReadFromPeer, SideFileStore, SnapshotLost, read_from_nowhere
 from target.snapshots.overlay import Overlays
 from target.snapshots.write_back import write_back
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, ServerLost, build_extents
@@ -68,6 +68,7 @@ class RbdSnapshots:
     ) -> None:
         self._is_complete = is_complete  # False while a promoted volume reads from its recovery point
         self.is_pinned = False
+        self.read_from_peer: ReadFromPeer = read_from_nowhere  # unused, because Ceph has replicas of its own
         self.on_changed: Callable[[], None] = lambda: None
         self._volume = volume
         self._store = store

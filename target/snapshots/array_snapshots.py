@@ -16,6 +16,8 @@ from itertools import count, groupby
 from operator import attrgetter
 
 from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.extents import cover_extents
 from storage_model.snapshot import (
     RestoreIntent,
     RestoreSize,
@@ -91,7 +93,7 @@ class ArraySnapshots:
         self._is_sanitizing = is_sanitizing
         self._free_space = free_space
         self.on_invalidated: dict[str, Callable[[], None]] = {}
-        """The function to call after snapshots of a volume have become INVALID, by volume name."""
+        """The function to call after snapshots of a volume have become INVALID or lost a region, by volume name."""
 
     def list_records(self, *, volume: str | None = None, number: int | None = None) -> list[SnapshotRecord]:
         """Return the records of a volume, of a snapshot, or all, oldest first. This includes deleted snapshots."""
@@ -164,7 +166,9 @@ class ArraySnapshots:
         """
         await self._stop_deletions(name)
         free_space = self._free_space and partial(self._free_space, name)
-        chain = native or SnapshotChain(name, backing, store, free_space, self._abort_transfer)
+        chain = native or SnapshotChain(
+            name, backing, store, free_space, self._abort_transfer, partial(self._mark_lost, name)
+        )
         (self._verified.add if is_verified or native else self._verified.discard)(name)
         if problem:
             await self._mark_invalid(name, [each.number for each in self.list_records(volume=name)], problem)
@@ -525,6 +529,21 @@ class ArraySnapshots:
     async def _retry_deletion(self, record: SnapshotRecord) -> None:
         await self._sleep(DELETION_RETRY_SECONDS)
         self.discard([record])
+
+    async def _mark_lost(self, volume: str, numbers: list[int], region: int) -> None:
+        """Durably record that snapshots of ``volume`` have lost a region."""
+        start = region * REGION_BYTES
+
+        def mark(record: SnapshotRecord) -> SnapshotRecord:
+            if not record.lost:
+                text = "snapshot %s of volume %s: the region at byte %d is lost to a bad block; see pairvol health"
+                log.error(text, record.name, volume, start)
+            extent = start, min(start + REGION_BYTES, record.size_bytes)
+            return replace(record, lost=cover_extents([*record.lost, extent]))
+
+        await self._update([(number, volume) for number in numbers], mark)
+        if volume in self.on_invalidated:
+            self.on_invalidated[volume]()
 
     async def _mark_invalid(self, volume: str, numbers: Collection[int], reason: str) -> None:
         """Mark snapshots as INVALID, in memory even if the save fails."""

@@ -3,6 +3,8 @@
 The side files form a chain from the oldest snapshot to the newest. Before a region of the volume changes for the first
 time since the newest snapshot, its data is copied to that snapshot's side file. The data of a snapshot is therefore in
 the first side file, from its own on, that has the region. If none has it, it is still in the volume.
+
+A block that the volume cannot read is read from its peer. If that fails too, the side file records the region as lost.
 """
 
 import asyncio
@@ -10,7 +12,7 @@ import re
 from asyncio import Lock, Semaphore, Task, create_task, gather, shield
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice, starmap, takewhile
+from itertools import islice, pairwise, starmap, takewhile
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
@@ -25,7 +27,14 @@ from storage_model.volume import (
     Volume,
     VolumeError,
 )
-from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
+from target.snapshots.interfaces import (
+    Invalidate,
+    ReadFromPeer,
+    RegionLost,
+    SideFileStore,
+    SnapshotLost,
+    read_from_nowhere,
+)
 from target.snapshots.overlay import Overlays
 from target.snapshots.side_file import (
     SideFile,
@@ -48,6 +57,8 @@ _MAX_GAP_REGIONS = 16 * PAGE_REGIONS
 _BATCH_REGIONS = 32
 """The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
 _MAX_COPIES = 32
+_BLOCK_BYTES = 4096
+"""The unit in which a region with a bad block is read. The page cache cannot read less."""
 _MAX_WRITE_REGIONS = 4 * _BATCH_REGIONS
 """The most regions that are copied at a time for one long write or unmap."""
 _SCAN_REGIONS = 1 << 15
@@ -95,7 +106,7 @@ class SnapshotChain:
     Every other writer of ``base`` must call :meth:`preserve` first, unless :meth:`is_preserved` is True.
     ``free_space`` is awaited if a copy lacks space. If it returns False, the oldest snapshot is invalidated. In both
     cases the copy is then repeated. ``on_low_space`` is called with the number of a TRANSFER snapshot whose copies
-    approach the reserve.
+    approach the reserve. ``record_lost`` durably notes that the snapshots with some numbers have lost a region.
     """
 
     def __init__(
@@ -105,7 +116,10 @@ class SnapshotChain:
         store: SideFileStore,
         free_space: Callable[[], Awaitable[bool]] | None = None,
         on_low_space: Callable[[int], None] = lambda number: None,
+        record_lost: Callable[[list[int], int], Awaitable[None]] | None = None,
     ) -> None:
+        self._record_lost = record_lost
+        self.read_from_peer: ReadFromPeer = read_from_nowhere
         self._on_low_space = on_low_space
         self._free_space = free_space
         self._space_lock = Lock()
@@ -248,15 +262,43 @@ class SnapshotChain:
             self._on_low_space(file.number)  # early, so that no write has to wait for a merge
         await self._store.check_space(length_bytes)
 
-    async def _read_base(self, file: SideFile, regions: list[int]) -> dict[int, Buffer]:
-        """Return the data of ``regions`` in ascending order. Scattered ones are read in parallel."""
+    async def _read_base(self, file: SideFile, regions: list[int]) -> dict[int, Buffer | None]:
+        """Return the data of ``regions`` in ascending order, or None if lost. Scattered ones are read in parallel."""
         runs = list(list_runs(sorted(regions)))
-        pieces = await read_ranges(self._base, [locate_run(run, file.size_bytes) for run in runs])
+        try:
+            pieces = await read_ranges(self._base, [locate_run(run, file.size_bytes) for run in runs])
+        except MediumFailure:
+            return {region: await self._salvage_for_copy(file, region) for region in sorted(regions)}
         return {
             region: memoryview(data)[index * REGION_BYTES :][:REGION_BYTES]
             for run, data in zip(runs, pieces, strict=True)
             for index, region in enumerate(run)
         }
+
+    async def _salvage_for_copy(self, file: SideFile, region: int) -> Buffer | None:
+        """Return a region for ``file``. If it is lost, record that for the snapshots that share it, and return None."""
+        data = await self._salvage(region * REGION_BYTES, file.region_bytes(region))
+        if data is None and self._record_lost is not None:
+            earlier = (each for each in reversed(self._files) if each.number <= file.number)
+            sharing = takewhile(lambda each: region < each.region_count and region not in each, earlier)
+            await self._record_lost([each.number for each in sharing], region)
+        return data
+
+    async def _salvage(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        """Read a part of one region of the volume, with its bad blocks from the peer. Return None if that fails."""
+        with suppress(MediumFailure):
+            return await self._base.read(offset_bytes, length_bytes)
+        end = offset_bytes + length_bytes
+        boundaries = range(offset_bytes - offset_bytes % _BLOCK_BYTES + _BLOCK_BYTES, end, _BLOCK_BYTES)
+        blocks = []
+        for low, high in pairwise([offset_bytes, *boundaries, end]):
+            try:
+                blocks.append(await self._base.read(low, high - low))
+            except MediumFailure:
+                if (block := await self.read_from_peer(low, high - low)) is None:
+                    return None
+                blocks.append(block)
+        return b"".join(blocks)
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
         self._record_loss = invalidate
@@ -376,7 +418,7 @@ class SnapshotChain:
             missing = _unite([source], first, end) & ~older.get_bits(first, end)
             for index, batch in enumerate(_find_batches(missing, first)):
                 await _yield_unless_first(index)
-                data = {each: memoryview(await source.read(each))[: older.region_bytes(each)] for each in batch}
+                data = {each: _cut(await source.read(each), older.region_bytes(each)) for each in batch}
                 if not is_freeing:
                     await self._store.check_space(len(batch) * REGION_BYTES)
                 await older.store(data)
@@ -473,21 +515,31 @@ class SnapshotChain:
         end = offset_bytes + length_bytes
         regions = range(offset_bytes // REGION_BYTES, count_regions(end))
         is_needed = any(self._locate(number, region) is None for region in regions)
-        data = bytearray(await self._base.read(offset_bytes, length_bytes) if is_needed else length_bytes)
+        has_bad_block = False
+        try:
+            data = bytearray(await self._base.read(offset_bytes, length_bytes) if is_needed else length_bytes)
+        except MediumFailure:
+            data = bytearray(length_bytes)
+            has_bad_block = True
         for region in regions:  # a region that is not in a side file now was unchanged during the read
+            start = region * REGION_BYTES
+            low = max(start, offset_bytes)
+            high = min(start + REGION_BYTES, end)
+            is_salvaged = has_bad_block and self._locate(number, region) is None
+            part = await self._salvage(low, high - low) if is_salvaged else None
             if (old := await self._read_stored(number, region)) is not None:
-                start = region * REGION_BYTES
-                low = max(start, offset_bytes)
-                high = min(start + REGION_BYTES, end)
-                data[low - offset_bytes : high - offset_bytes] = memoryview(old)[low - start : high - start]
+                part = memoryview(old)[low - start : high - start]
+            if part is not None:
+                data[low - offset_bytes : high - offset_bytes] = part
+            elif has_bad_block:
+                raise RegionLost(f"volume {self._name} cannot read the region at byte {start}", offset_bytes=low)
         return data
 
     async def _read_stored(self, number: int, region: int) -> Buffer | None:
+        """Return a snapshot's region from the side files, or None if the volume has it. Raises RegionLost."""
         while (file := self._locate(number, region)) is not None:
             try:
                 data = await file.read(region)
-                if self._locate(number, region) is file:  # otherwise it may have been overwritten
-                    return data
             except VolumeError as error:
                 if self._is_closed:  # the file is not damaged
                     raise
@@ -495,6 +547,15 @@ class SnapshotChain:
                     if not isinstance(error, SideFileDamaged):
                         raise  # an I/O error may be transient, and the snapshot may be the only consistent copy
                     await self.invalidate(file.number, f"a side file is damaged: {error}")
+                continue
+            if self._locate(number, region) is not file:  # it may have been overwritten
+                continue
+            if data is None:
+                start = region * REGION_BYTES
+                raise RegionLost(
+                    f"volume {self._name} had a bad block in the region at byte {start}", offset_bytes=start
+                )
+            return data
         return None
 
     async def block_status(self, number: int, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
@@ -526,7 +587,8 @@ class SnapshotChain:
             for index, batch in enumerate(_find_batches(changed, first)):
                 await _yield_unless_first(index)
                 for region in batch:
-                    await self._read_stored(number, region)
+                    with suppress(RegionLost):  # the record lists it
+                        await self._read_stored(number, region)
 
     async def restore(
         self, number: int, on_progress: Callable[[int], None], marker_offset_bytes: int | None = None
@@ -548,6 +610,10 @@ class SnapshotChain:
         await self.overlays.close()
         for file in (*self._files, *self._prepared.values()):
             await _close(file)
+
+
+def _cut(data: Buffer | None, length_bytes: int) -> Buffer | None:
+    return None if data is None else memoryview(data)[:length_bytes]
 
 
 def _unite(files: Sequence[SideFile], first: int, end: int) -> int:

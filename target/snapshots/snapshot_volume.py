@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
+from itertools import starmap
 from typing import cast
 
 from storage_model.volume import AtomicVolume, BatchVolume, Buffer, CachedVolume, DirectVolume, Volume, Writes
@@ -45,7 +46,8 @@ class SnapshotVolume:
         self._in_flight = 0
         self._waiting_batches = RunningTasks()
         self._resumed: Event | None = None  # exists while writes are paused
-        self._is_checked = False
+        self.is_checked = False
+        """False while no write can have to wait."""
         self.tracker: ChangeTracker | None = None
         self.recent_writes: deque[Range] = deque(maxlen=MAX_LATEST_WRITES)
         """The latest changes, oldest first, except for those of ``write_now``."""
@@ -130,11 +132,15 @@ class SnapshotVolume:
             self._notify_watcher()
 
     def _bind_methods(self) -> None:
-        self._is_checked = self._resumed is not None or not self.chain.is_empty
+        self.is_checked = self._resumed is not None or not self.chain.is_empty
         if self._direct is not None:
             is_unobserved = self.tracker is None and self.is_written
             unchecked = self._direct.write_now if is_unobserved else self._write_now_unchecked
-            self.write_now = self._write_now if self._is_checked else unchecked
+            self.write_now = self._write_now if self.is_checked else unchecked
+
+    def must_wait(self, ranges: Sequence[tuple[int, int]]) -> bool:
+        """Return True if a write to ``ranges``, given as (offset, length), would wait for a copy or a new snapshot."""
+        return not all(starmap(self._may_write, ranges))
 
     def _may_write(self, offset_bytes: int, length_bytes: int) -> bool:
         return self._resumed is None and self.chain.is_preserved(offset_bytes, length_bytes)
@@ -166,7 +172,7 @@ class SnapshotVolume:
 
         if self._resumed is not None:
             return False
-        if self._is_checked and not all(self._may_write(offset, len(data)) for offset, data in writes):
+        if self.is_checked and not all(self._may_write(offset, len(data)) for offset, data in writes):
             # One batch that waits costs much less than a command on the general path for each write.
             self._waiting_batches.add(create_task(eager.report(self.write_batch(writes, fua=fua), done)))
             return True
@@ -185,13 +191,13 @@ class SnapshotVolume:
 
     async def _wait_until_writable(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Wait until all ranges, given as (offset, length), are preserved and writes are not paused."""
-        while not all(self._may_write(*each) for each in ranges):
+        while self.must_wait(ranges):
             if self._resumed is not None:
                 await self._resumed.wait()
             await self.chain.preserve(ranges)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        if self._is_checked and not self._may_write(offset_bytes, len(data)):
+        if self.is_checked and not self._may_write(offset_bytes, len(data)):
             await self._wait_until_writable([(offset_bytes, len(data))])
         if self.tracker is not None:
             self.tracker.record(offset_bytes, len(data))

@@ -9,12 +9,13 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import pairwise
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.snapshot import RestoreSize, SnapshotRecord
 from storage_model.volume import Buffer, Volume
-from target.snapshots.interfaces import VolumeSnapshots
+from target.snapshots.interfaces import RegionLost, VolumeSnapshots
 
 _STEP_BYTES = 64 * REGION_BYTES
 _MAX_STATUS_BYTES = 1 << 30
@@ -92,7 +93,7 @@ async def write_back(
     async def copy(start: int, end: int) -> None:
         await snapshots.preserve([(start, end - start)])  # for the newer snapshots
         if start < size_bytes:
-            await _write_sparse(base, start, await snapshots.read(number, start, end - start))
+            await _write_sparse(base, start, await read_with_zeros(snapshots, number, start, end - start))
         else:
             await base.unmap(start, end - start)
 
@@ -111,6 +112,27 @@ async def write_back(
         start = limit - limit % REGION_BYTES
         await copy(start if limit < size_bytes else max(start, size_bytes), limit + base.block_length)
         await base.flush()
+
+
+async def read_with_zeros(
+    snapshots: VolumeSnapshots,
+    number: int,
+    offset_bytes: int,
+    length_bytes: int,
+    on_lost: Callable[[int], None] = lambda region: None,
+) -> Buffer:
+    """Read from a snapshot. Its lost regions read as zeros, and are passed to ``on_lost``."""
+    try:
+        return await snapshots.read(number, offset_bytes, length_bytes)
+    except RegionLost:
+        regions = DirtyBitmap.regions(offset_bytes, length_bytes)
+    if len(regions) == 1:
+        on_lost(regions.start)
+        return bytes(length_bytes)
+    edges = [offset_bytes, *(each * REGION_BYTES for each in regions[1:]), offset_bytes + length_bytes]
+    return b"".join(
+        [await read_with_zeros(snapshots, number, low, high - low, on_lost) for low, high in pairwise(edges)]
+    )
 
 
 def _split(ranges: Iterable[tuple[int, int]], step_bytes: int) -> Iterator[tuple[int, int]]:

@@ -376,7 +376,7 @@ class BackupJob(_Job[BackupSchedule]):
         provenance, mark = self._place(points)
         if self._status.is_active and provenance.wwids:
             self._marks.set(self.name, mark)
-        intact = [each for each in points if not each.problem]
+        intact = [each for each in points if each.satisfies_schedule]
         if self._status.is_active and provenance.continues:  # the points of a superseded peer do not count
             intact = [each for each in intact if each.provenance.line == provenance.line]
         self._status = replace(

@@ -98,7 +98,7 @@ class VaultService:
             points = stored.get(name, [])
             first_interval, received_bytes = transfers.get(name, (0, 0))
             if every_seconds := self.vault.find_interval(name) if points else first_interval:
-                intact = (each.created_at for each in reversed(points) if not each.problem)
+                intact = (each.created_at for each in reversed(points) if each.satisfies_schedule)
                 yield ScheduleStatus(
                     ScheduleKind.VAULT,
                     name,

@@ -12,7 +12,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
-from storage_model.snapshot import RestoreSize
+from storage_model.snapshot import RestoreSize, describe_lost_regions
 from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
@@ -178,6 +178,8 @@ async def _plan_restore(context: Context, source: SnapshotSource, *, keeps_wwids
     sizes = {each.volume: await array.snapshots.measure_restore(each) for each in source.records}
     plan = await plan_rollback(context, source.label, sizes, pairs, keeps_wwids=keeps_wwids)
     needs = {name: count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
+    if lost := describe_lost_regions(source.records):
+        plan += Plan(losses=(Loss(LossKind.DATA, f"{lost} become zeros, because the snapshot has lost them"),))
     return Plan(space=await list_space_needs(context, needs)) + plan
 
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.snapshot import SnapshotExported, SnapshotRecord, SnapshotState
+from storage_model.snapshot import SnapshotExported, SnapshotRecord, SnapshotState, describe_lost_regions
 from target.array.array import Array
 from target.array.snapshots.operations import (
     check_creation,
@@ -51,6 +51,8 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
     problem = next((f"volume {each.volume}: {each.problem}" for each in records if each.problem), None)
     if any(each.is_restore_failed for each in records):
         problem = f"{problem} (the volumes are half restored)"
+    if problem is None and (lost := describe_lost_regions(records)):
+        problem = f"bad blocks have cost it {lost}"
     return SnapshotInfo(
         site=array.config.site_name,
         name=first.scope,

@@ -104,6 +104,13 @@ class RecoveryPoint(Message, frozen=True):
     """The Unix time at which that reason ends if backups arrive on schedule, or None if it has no limit."""
     unresolved: tuple[str, ...] = ()
     """The volumes whose history breaks after this point, which may therefore have data that later ones lack."""
+    is_as_sent: bool = False
+    """True if its only damage is what the source could not read, so that another transfer would do no better."""
+
+    @property
+    def satisfies_schedule(self) -> bool:
+        """True if the point counts as the backup of its period."""
+        return not self.problem or self.is_as_sent
 
 
 class Inventory(Message, frozen=True):
@@ -196,6 +203,8 @@ class RegionsRequest(PointRequest, frozen=True):
 class WriteRequest(RegionsRequest, frozen=True):
     data: bytes | None
     """The data of all ``regions``, or None for zeros."""
+    is_missing: bool = False
+    """True if the source cannot read ``regions``. They become damage of the point, and ``data`` is ignored."""
 
 
 class Done(Message, frozen=True):

@@ -29,6 +29,8 @@ class Manifest(Stored, frozen=True):
     """The data that has arrived since the previous point."""
     roots: dict[str, Annotated[bytes, Meta(min_length=REFERENCE_BYTES, max_length=REFERENCE_BYTES)]]
     """The reference to the region tree of each volume, by name."""
+    missing_regions: Unsigned = 0
+    """The number of regions that the source could not read."""
 
     def validate(self) -> None:
         if self.roots.keys() != {each.name for each in self.request.volumes}:

@@ -267,6 +267,8 @@ class SnapshotFacts(Message, frozen=True):
     is_resync_image: bool = False
     problem: str = ""
     """The reason why it is invalid."""
+    lost: str = ""
+    """The ranges that it has lost to bad blocks."""
     exported_to: str = ""
     export_problem: str = ""
     """The reason why its export is not served."""

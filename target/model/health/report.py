@@ -94,6 +94,7 @@ class Kind(StrEnum):
     NOT_FLATTENED = "not_flattened"
     BACKUP_MISSING = "backup_missing"
     SNAPSHOT_INVALID = "snapshot_invalid"
+    SNAPSHOT_DAMAGED = "snapshot_damaged"
     EXPORT_FAILED = "export_failed"
     CERTIFICATE = "certificate"
     VERSIONS_DIFFER = "versions_differ"

@@ -12,13 +12,18 @@ from target.model.health.volume_view import VolumeView
 
 
 def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
-    """Yield a finding for each snapshot that is invalid, and for each export that is not served."""
+    """Yield a finding for each snapshot that is invalid or damaged, and for each export that is not served."""
     for each in site.snapshots:
         if each.problem and not each.is_resync_image:
             text = f"snapshot {each.name} at {site.name} is invalid"
             risk = "To abort the restore (an unpaired volume is then served half restored)"
             fix = _suggest_deletion(site, each, risk if each.is_restore_failed else "To clear this finding")
             yield Finding(Kind.SNAPSHOT_INVALID, each.scope, text, each.problem, site=site.name, fixes=(fix,))
+        elif each.lost and not each.is_resync_image:
+            text = f"snapshot {each.name} at {site.name} is damaged"
+            detail = f"bad blocks have cost it {each.lost}, and the rest is intact"
+            fix = _suggest_deletion(site, each, "If it is no longer needed")
+            yield Finding(Kind.SNAPSHOT_DAMAGED, each.scope, text, detail, site=site.name, fixes=(fix,))
         elif each.export_problem:
             text = f"the export of snapshot {each.name} at {site.name} is not served"
             fix = Fix("Before exporting it again", _format_command("unexport", site, each))

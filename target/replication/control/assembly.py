@@ -29,6 +29,7 @@ from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.snapshot_volume import SnapshotVolume
 
 
 class PairStore(RecordStore, ReservationRecordStore, Protocol):
@@ -129,6 +130,8 @@ class PairAssembly:
         control = PairControl(
             replica, group, reservations, PeerCommands(server, unit), self.get_group, self.on_regrouped
         )
+        if isinstance(volume, SnapshotVolume):
+            volume.chain.read_from_peer = control.pair.s_vol.snapshot_reads.read_from_peer
         unit.identity = UnitIdentity(replica.wwid)
         unit.pair = control
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)

@@ -223,6 +223,8 @@ class ResyncImages:
             snapshot = self._snapshots.find_record(number, replica.identity.volume_name)
             if snapshot is None:
                 problem = "its snapshot was deleted"
+            elif snapshot.lost:  # a takeover must not serve zeros for that region in silence
+                problem = "the disk could not read a region before the resync overwrote it"
             else:
                 is_valid = snapshot.state is SnapshotState.VALID
                 problem = _describe_damage(replica) if is_valid else snapshot.problem
