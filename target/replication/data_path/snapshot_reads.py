@@ -9,7 +9,7 @@ sync, and no write to it is in flight:
 """
 
 import logging
-from asyncio import FIRST_COMPLETED, Future, Lock, ensure_future, wait
+from asyncio import FIRST_COMPLETED, Lock, Task, create_task, wait
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.extents import intersect_extents
@@ -32,7 +32,7 @@ class SnapshotReads:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._lock = Lock()
-        self._request: Future[Buffer | None] | None = None
+        self._request: Task[Buffer | None] | None = None
         self._has_logged = False
 
     async def read_from_peer(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
@@ -41,13 +41,16 @@ class SnapshotReads:
             is_overdue = self._request is not None and not self._request.done()
             if is_overdue or not self._is_in_sync(offset_bytes, length_bytes):
                 return None
-            self._request = request = ensure_future(self._fetch(offset_bytes, length_bytes))
-            timeout = ensure_future(self._replica.copy.throttle.sleep(TIMEOUT_SECONDS))
+            self._request = request = create_task(self._fetch(offset_bytes, length_bytes))
+            timeout = create_task(self._sleep())
             try:
                 await wait([request, timeout], return_when=FIRST_COMPLETED)
             finally:
                 timeout.cancel()
             return request.result() if request.done() else None
+
+    async def _sleep(self) -> None:
+        await self._replica.copy.throttle.sleep(TIMEOUT_SECONDS)
 
     async def _fetch(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         replica = self._replica
