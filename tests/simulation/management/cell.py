@@ -71,7 +71,8 @@ class Lab:
         load_commands()
         self._root = root
         self._is_verbose = verbose
-        self._backup = asyncio.run(_init_and_join(root))
+        self.empty = self._backup = asyncio.run(_init_and_join(root))
+        """The machines before they have a volume."""
         self._backup, self.host = self.run_scenario(_add_volumes)
 
     def run(self, invocation: Invocation, fault: Fault | None = None, step: int = 0) -> Outcome:
@@ -81,17 +82,26 @@ class Lab:
             verbose=self._is_verbose and fault is not None,
         )
 
-    def run_scenario(self, scenario: Callable[[World], Coroutine[Any, Any, T]], *, verbose: bool = False) -> T:
-        """Start both sites, and return the result of ``scenario``. Raises CellFailed.
+    def run_scenario(
+        self,
+        scenario: Callable[[World], Coroutine[Any, Any, T]],
+        *,
+        verbose: bool = False,
+        backup: Backup | None = None,
+        seed: int = 0,
+    ) -> T:
+        """Start the sites, and return the result of ``scenario``. Raises CellFailed.
 
-        It runs in a process of its own, because killed arrays leave descriptors and global state.
+        It runs in a process of its own, because killed arrays leave descriptors and global state. ``backup`` replaces
+        the installation with its volumes.
         """
         reader, writer = os.pipe()
         if not (pid := os.fork()):
             sys.unraisablehook = lambda unraisable: None  # the coroutines of killed arrays never end
             try:
                 with open(writer, "wb") as pipe:
-                    pickle.dump(self._simulate(scenario, verbose), pipe)
+                    world = World(self._root, backup or self._backup, seed)
+                    pickle.dump(self._simulate(world, scenario, verbose), pipe)
             finally:
                 os._exit(0)
         os.close(writer)
@@ -105,8 +115,9 @@ class Lab:
             raise result
         return result
 
-    def _simulate(self, scenario: Callable[[World], Coroutine[Any, Any, T]], verbose: bool) -> T | CellFailed:
-        world = World(self._root, self._backup)
+    def _simulate(
+        self, world: World, scenario: Callable[[World], Coroutine[Any, Any, T]], verbose: bool
+    ) -> T | CellFailed:
         results: list[T] = []
 
         async def run() -> None:

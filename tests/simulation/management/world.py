@@ -8,6 +8,7 @@ import asyncio
 import io
 import json
 import os
+import shlex
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
@@ -108,6 +109,10 @@ class Site:
         self.process = Process(self.name, self.machine, self._world.loop)
         self._main = self.process.start(self._serve())
 
+    async def start_and_wait(self) -> None:
+        self.start()
+        await asyncio.sleep(START_SECONDS)
+
     async def _serve(self) -> None:
         process = self.process
         source = ConfigSource(state_dir=str(self.disk.root))
@@ -157,7 +162,11 @@ class World(Environment):
         self.machines = {name: Site(self, name, root, image) for name, image in backup.images.items()}
         self.sites = {name: site for name, site in self.machines.items() if name in ADDRESSES}
         self.on_step: Callable[[], None] = lambda: None
+        self.sites_with_storage_faults: set[str] = set()
         self._operator = self.network.machine("operator")
+
+    def has_storage_fault(self, name: str) -> bool:
+        return name in self.sites_with_storage_faults
 
     async def stop(self) -> Backup:
         """Stop all arrays at once, and return their state."""
@@ -167,8 +176,7 @@ class World(Environment):
 
     async def start_vault(self) -> str:
         """Start the vault, which has the default retention, and return its token."""
-        self.machines[VAULT].start()
-        await asyncio.sleep(START_SECONDS)
+        await self.machines[VAULT].start_and_wait()
         return str(json.loads(await self.must("backup vault --json", VAULT))["token"])
 
     def skip_time(self, seconds: float) -> None:
@@ -186,7 +194,7 @@ class World(Environment):
 
         async def run() -> int:
             try:
-                args = parse_arguments(["-a", str(self.machines[site].disk.root), *line.split()], "pairvol")
+                args = parse_arguments(["-a", str(self.machines[site].disk.root), *shlex.split(line)], "pairvol")
                 args.command.prepare(args)
                 return cast(int, await args.command.log_in_and_run(args))
             except PairvolError as problem:
