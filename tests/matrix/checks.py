@@ -1,5 +1,9 @@
 """Comparisons of an installation with the expectations of its hosts. Each records its violations there."""
 
+from collections import defaultdict
+from itertools import chain
+from pathlib import Path
+
 from scripts.harness.managed_sites import ManagedSite
 from tests.matrix.hosts import VOLUME_BYTES, decode_regions
 from tests.matrix.installation import Installation, Property, Snapshot, Volume
@@ -67,6 +71,18 @@ async def check_healthy_volume(installation: Installation, volume: Volume, *, is
                 difference = volume.contents.describe_difference(decode_regions(file.read(VOLUME_BYTES)))
             installation.check(not difference, Property.NO_LOSS, f"the file of {name}: {difference}")
     installation.check(len(sizes) < 2, Property.TRUTHFUL, f"HEALTHY, but {volume.name} has the sizes {sizes}")
+
+
+async def check_replicas(installation: Installation) -> None:
+    """Check that the stores of both sites have the same data, for each volume that both call in sync."""
+    lists = [(await installation.query(site, "volume list"))["volumes"] for site in installation.running_sites]
+    stores = defaultdict(list)
+    for row in chain(*lists):
+        if row["pair_state"].startswith("in sync"):
+            stores[row["name"]].append(Path(row["file"]))
+    for name, paths in stores.items():
+        is_equal = len({path.read_bytes() for path in paths}) == 1
+        installation.check(is_equal, Property.NO_LOSS, f"{name} is in sync, but its replicas differ")
 
 
 async def check_snapshots(installation: Installation) -> None:

@@ -228,7 +228,7 @@ def _has_schedule(listing: str) -> Effect:
 
 
 async def _has_new_retention(installation: Installation, site: ManagedSite) -> bool:
-    return bool((await installation.query(site, "backup vault"))["keep"] == "300s")
+    return bool((await installation.query(site, "backup vault"))["keep"] == "all:2d")
 
 
 async def _has_web_ui(installation: Installation, site: ManagedSite) -> bool:
@@ -434,7 +434,7 @@ INVOCATIONS = [
     _at_vault("backup-release", "backup release db {point}"),
     _at_vault("backup-expect", f"backup expect db --every {RARELY}"),
     _at_vault("volume-flatten", "volume flatten drill", prepare=_start_drill, restored_as="drill"),
-    _at_vault("backup-keep", "backup vault --keep 300s", _has_new_retention, needed_in=_READABLE_VAULT),
+    _at_vault("backup-keep", "backup vault --keep all:2d", _has_new_retention, needed_in=_READABLE_VAULT),
     _at_vault("backup-rotate", "backup vault --rotate", expect=_expect_token, follow_up="backup add db {token}"),
     Invocation(
         "host-add",
