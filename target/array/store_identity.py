@@ -46,8 +46,9 @@ class ForeignFileOfOtherSize(ForeignStore):
 class ChangedStore(ForeignStore):
     """A store with the recorded ID that has become empty, or differs from the samples of a clean close."""
 
-    def __init__(self, problem: str, volume_id: str, *, is_certain: bool, fix: str) -> None:
+    def __init__(self, problem: str, volume_id: str, *, is_certain: bool, is_empty: bool, fix: str) -> None:
         super().__init__(problem, volume_id, volume_id, fix=fix)
+        self.is_empty = is_empty
         self.is_certain = is_certain
         """False after a crash, before which hosts could have overwritten all data with zeros."""
 
@@ -147,7 +148,7 @@ class StoreIdentity:
         elif self.pair:
             fix += f". To let a resync overwrite it, run {accept} --force"
         problem = f"{location} {state}: it was recreated, rolled back or written while the array did not serve it"
-        raise ChangedStore(problem, backend.volume_id, is_certain=record.is_closed, fix=fix)
+        raise ChangedStore(problem, backend.volume_id, is_certain=record.is_closed, is_empty=is_empty, fix=fix)
 
     async def separate_wwid(self, volume_id: str) -> None:
         """Give a file that arrives with an ID a WWID of its own, if the array has a peer. Raises MediumFailure.

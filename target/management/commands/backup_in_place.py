@@ -222,7 +222,8 @@ async def _find_continuation(
         if not can_continue and source.has_begun and request.file is None and request.directory is None:
             for name in names:
                 await array.volumes.require(name).check_responds()
-            can_continue = await source.is_half_restored()
+            has_lost_writes = any(array.volumes[each].filter.has_lost_writes for each in names)
+            can_continue = not has_lost_writes and await source.is_half_restored()
     return replace(order, token=request.token or order.token) if can_continue else None
 
 
@@ -254,6 +255,9 @@ async def _plan(
         if (store := repair.stores.get(volume.name)) is not None and store.file is not None:
             needed_bytes = size.growth_bytes if volume.thin else get_size(array, volume)
             space += await list_store_needs(array, Path(store.file), needed_bytes)
+    if not await context.has_space(space):
+        needs = ", ".join(f"{each.format_size()} for {each.path}" for each in space)
+        raise UserError(f"not enough space: the command needs {needs}", fix="give another --directory or --file")
     record = PointRestore(uuid.uuid4().hex, request.name, point.point)
     restore = PointOrder(
         record,
@@ -380,7 +384,8 @@ async def _prepare(context: Context, source: PointSource, order: _Order) -> None
 
 
 async def _run(context: Context, source: PointSource, order: _Order) -> int:
-    accept_lost_writes(context.array, order.restore.rewritten)
+    if not source.has_begun:  # a later loss must fail the restore
+        await accept_lost_writes(context.array, order.restore.rewritten)
     return await run_restore(context, source, keeps_wwids=order.restore.kept_wwids is not None)
 
 

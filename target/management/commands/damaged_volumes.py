@@ -17,6 +17,7 @@ from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.array.offline_volumes import OfflineCause
 from target.array.served_volume import ServedVolume
+from target.array.store_identity import ChangedStore, ForeignStore
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.volume.accept import list_snapshot_losses
@@ -154,7 +155,11 @@ async def _plan_new_store(
     site_volume = open_volume(context, name)
     size_bytes = get_size(array, volume)
     old = find_store(volume, site_volume.base)
-    if not volume.is_managed:  # only its operator may give it another path
+    cause = _find_cause(array, name)
+    is_emptied = cause is not None and isinstance(cause.error, ChangedStore) and cause.error.is_empty
+    if is_emptied and old is not None and request.file is None and request.directory is None:
+        store = old  # it is the volume's own, and has nothing to lose
+    elif not volume.is_managed:  # only its operator may give it another path
         if old is None or old.file is None or request.file not in (None, old.file) or name in array.volumes:
             volume.check_is_managed("give it a new file or device there, restart the array, and repeat the command")
         assert old is not None
@@ -177,7 +182,7 @@ async def _plan_new_store(
         losses.append(Loss(LossKind.DATA, f"the data in {store.location} is overwritten"))
     if old is not None and old != store:
         losses.append(Loss(LossKind.DATA, f"volume {name} no longer uses {old.location}, which stays as it is"))
-    action = f"give volume {name} the new store {store.location} (the old one: {problem})"
+    action = f"put volume {name} into {store.location} (its present store: {problem})"
     repair.plan += Plan((action,), tuple(losses))
     repair.stores[name] = store
 
@@ -190,9 +195,13 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
         volume = site_volume.require()
         cause = _find_cause(array, name)
         is_failed = cause is not None and cause.kind is not CauseKind.GROUP
-        if name in stores and (is_failed or find_store(volume, site_volume.base) != stores[name]):
+        old = find_store(volume, site_volume.base)
+        if name in stores and (is_failed or stores[name] != old):
             size_bytes = get_size(array, volume)
-            volume_id = await create_store(volume, stores[name], size_bytes)
+            if cause is not None and isinstance(cause.error, ForeignStore) and stores[name] == old:
+                volume_id = cause.error.volume_id
+            else:
+                volume_id = await create_store(volume, stores[name], size_bytes)
             guard = partial(locked_for_store_change, force=True, needs_peer=False)
             async with hosts_held(array, volume):
                 await switch_store(context, volume, stores[name], size_bytes, volume_id, guard)
@@ -204,10 +213,11 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
             raise cause.error.within(f"volume {name} stays offline")
 
 
-def accept_lost_writes(array: Array, names: Collection[str]) -> None:
+async def accept_lost_writes(array: Array, names: Collection[str]) -> None:
     """Let flushes succeed again on volumes that the restore rewrites in full."""
     for volume in map(array.volumes.require, names):
         (volume.filter if volume.control is None else volume.control.replica.disk_health).clear_lost_writes()
+    await array.storage.lost_writes.wait_until_saved()
 
 
 # Takeover

@@ -22,6 +22,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure
 from target.array.snapshots import point_source
 from target.management.execution import space
+from target.volumes.file_volume import FileVolume
 from tests.simulation.event_loop import Process
 from tests.simulation.management.state_disk import read_image
 from tests.simulation.management.world import START_SECONDS, VAULT, World
@@ -199,6 +200,34 @@ async def foreign_store_is_overwritten_only_if_it_is_named(world: World) -> None
     )
     await world.must(f"backup restore solo latest --file {path} --force")
     assert await _has(world, "solo", _GOOD) and path.read_bytes() == _GOOD
+
+
+@scenario
+async def store_that_has_become_empty_is_filled_again(world: World) -> None:
+    await _back_up(world, "solo")
+    await world.sites["berlin"].stop()
+    for size_bytes in (0, _SIZE_BYTES):
+        os.truncate(path := world.sites["berlin"].disk.root / "solo.img", size_bytes)
+    world.sites["berlin"].start()
+    await asyncio.sleep(START_SECONDS)
+    assert await _has(world, "solo", None)
+    await world.must("backup restore solo latest --force")
+    assert await _has(world, "solo", _GOOD) and path.read_bytes() == _GOOD
+
+
+@scenario
+async def disk_that_has_lost_writes_is_rewritten_in_full(world: World) -> None:
+    await _back_up(world, "solo")
+    await _fill(world, "solo", _GOOD)
+    store = world.sites["berlin"].array.volumes["solo"].store
+    assert isinstance(store, FileVolume)
+
+    async def lose_write() -> None:
+        store.unflushed.set_lost([(0, BLOCK)])
+
+    await world.sites["berlin"].process.start(lose_write())
+    assert (await _query(world, "backup restore solo latest --force"))["restored"]["restored_bytes"] == _SIZE_BYTES
+    assert await _has(world, "solo", _GOOD) and not store.has_lost_writes
 
 
 @scenario
