@@ -103,7 +103,8 @@ class PointSource(UnfinishedPoint, RestoreSource):
         names = order.snapshot_volumes
         snapshots = self._volumes.snapshots
         if names and not any(each.name == order.snapshot for each in snapshots.list_records(volume=names[0])):
-            await snapshots.create(names, order.record.scope, order.snapshot, SnapshotKind.USER)
+            scope = order.record.scope.partition("@")[0]  # without the vault's name for the source
+            await snapshots.create(names, scope, order.snapshot, SnapshotKind.USER)
             await self._volumes.stamp(names)
 
     async def is_half_restored(self) -> bool:

@@ -180,8 +180,7 @@ class UnfinishedPoint(RestoreSubject):
         """The intent of the command retries the restore, and logs each new cause."""
         return UserError(
             f"{self.label}: the restore is interrupted, and is retried: {cause.problem}; the volumes stay not ready",
-            fix=cause.fix
-            or f"if a disk has failed, run pairvol {self.command} --force [--directory DIR]",
+            fix=cause.fix or f"if a disk has failed, run pairvol {self.command} --force [--directory DIR]",
         )
 
     def list_wwids(self) -> Mapping[str, str]:

@@ -157,6 +157,15 @@ async def overwritten_data_is_kept_as_a_snapshot_and_both_sites_change(world: Wo
 
 
 @scenario
+async def one_volume_of_a_group_is_restored_alone(world: World) -> None:
+    await world.must("volume add wal 1M --active-active --group db")
+    await _back_up(world, "db", "db", "wal")
+    assert "group db is no longer consistent" in (await world.pairvol("backup restore wal latest")).error
+    await world.must("backup restore wal latest --force")
+    assert await _has(world, "wal", _GOOD, "paris") and await _has(world, "db", _BAD, "paris")
+
+
+@scenario
 async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: World) -> None:
     await _back_up(world, "solo")
     await world.must("snapshot schedule solo --every 52w --keep 1")
