@@ -16,6 +16,7 @@ MAX_BATCHES = 16
 """The batches in progress. Some compare their digests while the others send, so that the link does not idle."""
 _MIN_SCAN_REGIONS = 1024
 """A shorter run is hashed sooner than a round trip could show its holes."""
+_ZERO_REGION = bytes(REGION_BYTES)
 
 
 def select_all(size_bytes: int) -> DirtyBitmap:
@@ -32,11 +33,19 @@ class Copier:
         """The size of all regions to compare, which the owner sets."""
         self.done_bytes = 0
 
-    async def copy(self, source: SourceImage, target: Image, regions: DirtyBitmap) -> None:
-        """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile."""
+    async def copy(
+        self, source: SourceImage, target: Image, regions: DirtyBitmap, *, is_source_local: bool = False
+    ) -> None:
+        """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile.
+
+        The digests of a local source cost more than its data, so they are omitted if the target has none to compare.
+        """
 
         async def copy_batch(batch: list[int]) -> None:
             present = await target.hash(batch)
+            if is_source_local and not present:
+                await self._write_unless_zeros(target, batch, await source.read(batch))
+                return
             wanted = await source.hash(batch)
             if zeros := [each for each in batch if each in present and each not in wanted]:
                 await target.write(zeros, None)
@@ -45,6 +54,15 @@ class Copier:
                 await target.write(changed, await source.read(changed))
 
         await self._run_batches(copy_batch, (source, target), regions)
+
+    async def _write_unless_zeros(self, target: Image, regions: list[int], data: bytes) -> None:
+        offsets = {region: index * REGION_BYTES for index, region in enumerate(regions)}
+        offsets = {region: each for region, each in offsets.items() if not data.startswith(_ZERO_REGION, each)}
+        if len(offsets) < len(regions):
+            data = b"".join(data[each : each + REGION_BYTES] for each in offsets.values())
+        if offsets:
+            await self._throttle.acquire(len(data))
+            await target.write(list(offsets), data)
 
     async def _run_batches(
         self,

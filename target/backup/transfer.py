@@ -119,7 +119,7 @@ class Upload:
         chain = self.snapshots.get_snapshots(plan.volume)
         source = SalvagedSnapshotImage(size_bytes, chain, number, DirtyBitmap(size_bytes))
         target = VaultImage(self.vault, self.name, transfer, plan.shape.name)
-        await self.copier.copy(source, target, plan.regions)
+        await self.copier.copy(source, target, plan.regions, is_source_local=True)
         await target.mark_missing(list(source.lost))
 
     def _find_tracker(self, name: str, now: float) -> ChangeTracker:
