@@ -10,15 +10,16 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.snapshot import SnapshotState
-from storage_model.volume import VolumeError
+from storage_model.volume import MediumFailure, Volume, VolumeError
 from target.array.backends import Backend, is_stalled
 from target.runtime.background_tasks import BackgroundTasks
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
-from target.volumes.content_samples import ContentRecord, ContentSampler
+from target.volumes.content_samples import Comparison, ContentRecord, ContentSampler, compare_samples
 from target.volumes.file_volume import FileVolume
+from target.volumes.nbd_volume import NbdVolume
 from target.volumes.unflushed_writes import Range
 
 log = logging.getLogger("pairvol.array")
@@ -28,6 +29,17 @@ CLOSE_TIMEOUT_SECONDS = 2.0
 MIN_SEARCH_PAUSE_SECONDS = 0.05
 MAX_SEARCH_PAUSE_SECONDS = 5.0
 """While hosts write only zeros to a store without data, the pause between samplings doubles up to this."""
+
+
+async def is_emptied(store: Volume, comparison: Comparison) -> bool:
+    """Return True if neither the samples of ``store`` nor its other blocks have data any more. Raises VolumeError."""
+    if not comparison.is_zeroed:
+        return False
+    from target.replication.resync.data_scan import has_data  # see import_deferred_modules
+
+    with suppress(MediumFailure):  # a bad block is no hole
+        return not await has_data(store)
+    return False
 
 
 def contradicts_snapshots(backend: Backend, volume: SnapshotVolume, snapshots: ArraySnapshots, name: str) -> bool:
@@ -67,12 +79,22 @@ class StoreContent:
         self._search = BackgroundTasks(f"volume {name}")
         self.is_outdated = False
         """True if the store was written since the last call of :meth:`update` began."""
+        if isinstance(self._store, NbdVolume):
+            self._store.check_content = self._check_reconnected
         volume.zeroing = self._sampler.zeroing
         volume.watch_writes(self._on_written)
 
     @property
     def record(self) -> ContentRecord:
         return self._sampler.record
+
+    async def _check_reconnected(self, export: Volume) -> None:
+        """Raise VolumeError if an NBD server has come back with an empty export. Hosts may have written any sample."""
+        if await is_emptied(export, await compare_samples(export, self.record)):
+            raise MediumFailure(
+                f"volume {self._name}: its NBD export has come back empty; put the original back, or restart the array"
+                " and see pairvol health"
+            )
 
     def _on_written(self) -> None:
         self.is_outdated = True

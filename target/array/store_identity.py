@@ -11,14 +11,13 @@ import logging
 import os
 import stat
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.volume import MediumFailure
 from target.array.backends import Backend
 from target.array.storage import Storage
+from target.array.store_content import is_emptied
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair
 from target.configuration.volumes import VolumeConfig
@@ -129,11 +128,7 @@ class StoreIdentity:
         comparison = await compare_samples(backend.store, record)
         if not comparison.differing:
             return comparison
-        from target.replication.resync.data_scan import has_data  # see import_deferred_modules
-
-        is_empty = False
-        with suppress(MediumFailure):  # a bad block is no hole
-            is_empty = comparison.is_zeroed and not await has_data(backend.store)
+        is_empty = await is_emptied(backend.store, comparison)
         if (self.pair or not is_empty) and await self.storage.has_file_changed(backend):
             return Comparison(ContentRecord())
         if not (is_empty or record.is_closed):
