@@ -37,7 +37,7 @@ from target.model.array_report import ArrayReport
 from target.model.health.report import Health
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
-from target.replication.witness.registers import WitnessClient
+from target.replication.witness.store import WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots

@@ -39,7 +39,8 @@ from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
 from target.replication.resync.resync_queue import ResyncQueue
-from target.replication.witness.registers import KeyValueStore, StoreUnreachable, WitnessRegisters
+from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.store import KeyValueStore, StoreUnreachable
 from target.runtime.machine_identity import read_boot_id
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore

@@ -17,7 +17,7 @@ from target.model.management.groups import Groups
 from target.model.management.rules import SiteInventory, find_conflicts
 from target.replication.link.rpc import RpcHandler
 from target.replication.link.tls import LinkTls
-from target.replication.witness.registers import NoWitness, ReplaceableWitness, WitnessClient
+from target.replication.witness.store import NoWitness, ReplaceableWitness, WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.state.metadata_store import MetadataStore
 

@@ -26,7 +26,7 @@ from target.replication.failover import arbiter_selection, monitor, tiebreak
 from target.replication.failover.forced_takeover import ForcedTakeover
 from target.replication.failover.monitor import enable_failover, fence_unless_clean
 from target.replication.link.heartbeat import Heartbeat
-from target.replication.witness.registers import GuardedResult
+from target.replication.witness.store import GuardedResult
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.model_check.array_machine import SERIALS, ActiveActiveView, ArrayMachine, DiskImage, Output, View
 from tests.model_check.array_ports import (

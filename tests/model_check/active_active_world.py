@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.replication.witness.registers import GuardedResult
+from target.replication.witness.store import GuardedResult
 from target.scsi.unit.task import OUTCOME_UNKNOWN
 from tests.model_check.active_active_array import WITNESS, ActiveActiveArray, Kind
 from tests.model_check.array_machine import SERIALS, ActiveActiveView, Command, DiskImage, Output, View

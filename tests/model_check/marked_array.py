@@ -11,7 +11,8 @@ from typing import Any
 
 from storage_model.protocol.link_frames import Frame
 from storage_model.site_names import SiteNames
-from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
+from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.store import GuardedResult, StoreUnreachable
 from tests.model_check.active_active_array import WITNESS, ActiveActiveArray, Kind
 from tests.model_check.array_machine import SERIALS, DiskImage, Output
 

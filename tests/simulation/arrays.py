@@ -40,7 +40,7 @@ from target.replication.control.control import PairControl
 from target.replication.replica import active_extents, dirty_regions
 from target.replication.replica.disk_health import WatchedIo
 from target.replication.resync import copy_task
-from target.replication.witness.registers import WitnessEndpoint
+from target.replication.witness.store import WitnessEndpoint
 from target.runtime import eager
 from target.scsi.unit.block_range_lock import BlockRange
 from target.state.metadata_store import GroupCommit

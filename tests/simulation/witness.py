@@ -7,7 +7,7 @@ from copy import copy
 from random import Random
 from typing import TypeVar
 
-from target.replication.witness.registers import GuardedResult, NoWitness, StoreUnreachable
+from target.replication.witness.store import GuardedResult, NoWitness, StoreUnreachable
 from tests.simulation.journal import Journal
 from tests.simulation.network import Network
 

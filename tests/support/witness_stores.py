@@ -1,6 +1,6 @@
 """In-memory fakes of the witness's store, and of an array's records about the witness."""
 
-from target.replication.witness.registers import GuardedResult, NoWitness, StoreUnreachable
+from target.replication.witness.store import GuardedResult, NoWitness, StoreUnreachable
 
 
 class Store(NoWitness):

@@ -12,7 +12,7 @@ from target.management.reconcile.shared_catalog import HOSTS, PassResult
 from target.model.health.facts import name_volume
 from target.model.management.catalog import ApiToken, Catalog, Host, Reconfiguration, VolumeEntry
 from target.replication.link.interface import LinkDown
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.store import StoreUnreachable
 from target.state.site_files import CATALOG_FILE
 
 APPLY_SECONDS = 60.0

@@ -21,7 +21,7 @@ from target.management.reconcile.shared_catalog import WITNESS
 from target.model.management.command import Request
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.store import StoreUnreachable
 
 PROTECTION_WAIT_SECONDS = 30.0
 _WAITING_FOR_WITNESS = (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER, Protection.ARBITER_PENDING)

@@ -14,7 +14,7 @@ from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS
 from target.array.array import Array
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.model.management.catalog_version import Outline
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.store import StoreUnreachable
 
 log = logging.getLogger("pairvol.catalog")
 

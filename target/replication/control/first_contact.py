@@ -17,7 +17,7 @@ from enum import Enum, auto
 
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS, WITNESS_POLL_INTERVAL_SECONDS
 from storage_model.site_names import SiteNames
-from target.replication.witness.registers import KeyValueStore, StoreUnreachable
+from target.replication.witness.store import KeyValueStore, StoreUnreachable
 from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.array")

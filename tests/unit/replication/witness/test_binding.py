@@ -7,7 +7,8 @@ from contextlib import suppress
 import pytest
 
 from storage_model.site_names import SiteNames
-from target.replication.witness.registers import ReplaceableWitness, StoreUnreachable, WitnessRegisters
+from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.store import ReplaceableWitness, StoreUnreachable
 from tests.support.witness_stores import GenerationStore, Store
 
 

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from storage_model.site_names import SiteNames
-from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
+from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.store import GuardedResult, StoreUnreachable
 from tests.support.witness_stores import GenerationStore, Store
 
 ARRAYS = ("30095", "30096")
