@@ -540,7 +540,8 @@ class HealthMonitor:
         )
         is_needed = any(replica.identity.is_active_active for replica in peer.replicas)
         since = self._history.since("witness", peer.is_witness_responding, now)
-        return WitnessFacts(is_needed, peer.is_witness_responding, peer.witness_unusable_reason, since, endpoints)
+        reason = peer.witness_unusable_reason if is_needed or endpoints else ""
+        return WitnessFacts(is_needed, peer.is_witness_responding, reason, since, endpoints, peer.witness.false_key)
 
 
 def _observe_certificates(certificates: Mapping[str, Sequence[bytes]]) -> tuple[CertificateFacts, ...]:

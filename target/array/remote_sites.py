@@ -139,6 +139,7 @@ class RemoteSites:
         before = self.witness.endpoints
         endpoints = frozenset(() if config is None else config.urls)
         self.witness.replace(client, endpoints)
+        self.peer.witness.clear_report()
         if endpoints != before:
             self.peer.set_witness_endpoints(endpoints)
 

@@ -126,7 +126,7 @@ class Storage:
         if self.state_dir is None:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self.state_dir / "snapshots" / backend.volume_id
-        return SideFileDirectory(directory, f"{self.metadata.identity[:8]}-{backend.volume_id}")
+        return SideFileDirectory(directory, f"{self.metadata.file_tag}-{backend.volume_id}")
 
     async def open_region_map(self, backend: Backend, size_bytes: int, *, is_new: bool) -> Volume | None:
         """Open or create the map of a promoted volume. Return None if nothing will read it. Raises OSError."""

@@ -34,6 +34,7 @@ DEFERRED_MODULES = (
     "target.array.served_pair",
     "target.array.snapshots.pairs",
     "target.array.peer",
+    "target.replication.witness.signing_key",
 )
 
 log = logging.getLogger("pairvol.array")

@@ -145,7 +145,8 @@ def _describe_witness(sites: Sequence[SiteSummary]) -> str:
         return ""
     addresses = ", ".join(endpoint.url.partition("://")[2] for endpoint in witness.endpoints)
     users = " and ".join(site.name for site in sites if site.witness is not None and site.witness.is_usable)
-    state = f"usable from {users}" if users else "not usable" if witness.is_needed else "not needed yet"
+    without_users = "not usable" if witness.is_needed or witness.reason else "not needed yet"
+    state = f"usable from {users}" if users else without_users
     return f"{addresses}, {state}" if addresses else state
 
 

@@ -80,7 +80,10 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
         return Plan()
     if method is not TakeoverMethod.FORCE:
         return _plan_swap(status, local, peer)
-    losses = [Loss(LossKind.DATA, f"any writes to {name} that only {peer.site} has are missing at {local.site}")]
+    loss = f"any writes to {name} that only {peer.site} has are missing at {local.site}"
+    if status.role is PairRole.S_VOL and not status.flags & (StatusFlag.STALE | StatusFlag.SUPERSEDED):
+        loss += "; none is on record, but not even a witness can prove that this replica is current"
+    losses = [Loss(LossKind.DATA, loss)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]
     has_image = status.image is not None and status.image.state.is_restore_due
     if is_incomplete or has_image:

@@ -6,13 +6,14 @@ with ``synchronous=FULL``, so it survives a process crash or power loss once the
 
 import logging
 import os
+import secrets
 import sqlite3
-import uuid
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
+from hashlib import sha256
 from pathlib import Path
 from threading import Lock
 from types import TracebackType
@@ -31,6 +32,7 @@ from storage_model.snapshot import PointRestore, SnapshotRecord
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.model.health.verification import Verification
+from target.replication.witness.signed_store import Signer
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.attachments import Attachment
@@ -48,13 +50,14 @@ log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
-_OLDEST_SCHEMA = 6
+_OLDEST_SCHEMA = 7
 """The oldest schema version that can be opened. Lower numbers were never released."""
 _MIGRATIONS: tuple[str, ...] = ()
 """SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need no SQL.
 
 The schema version is the format number of the whole state directory. If only another file has changed, add "".
 """
+_SECRET_BYTES = 16
 METADATA_FILE = "metadata.sqlite"
 _SCHEMA = """
 -- The version of pairvol that last opened the database. Earlier versions read it, so it must never change.
@@ -64,10 +67,11 @@ CREATE TABLE IF NOT EXISTS pair (
     record     TEXT NOT NULL, -- the PairRecord, as JSON
     parameters TEXT           -- the PairParameters, as JSON; NULL in SMPL
 ) STRICT;
--- identity: randomly generated with the database; detects a duplicate serial number or a lost state directory
+-- secret: randomly generated with the database; the source of the signing key, and so of the identity
+-- identity: detects a duplicate serial number or a lost state directory
 -- generation: detects a rollback; for the peer, the highest generation number that it has reported
 CREATE TABLE IF NOT EXISTS array (
-    serial TEXT PRIMARY KEY, identity TEXT NOT NULL, generation INTEGER NOT NULL DEFAULT 0
+    serial TEXT PRIMARY KEY, secret BLOB NOT NULL, generation INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 CREATE TABLE IF NOT EXISTS peer (
     serial TEXT PRIMARY KEY, identity TEXT NOT NULL, generation INTEGER NOT NULL DEFAULT 0
@@ -322,10 +326,10 @@ class MetadataStore:
         # Pages that the previous process failed to flush may exist only in the page cache; a checkpoint rewrites them.
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         with database:
-            known = database.execute("SELECT serial, identity FROM array").fetchone()
+            known = database.execute("SELECT serial, secret FROM array").fetchone()
             if known is None:
-                known = (serial, uuid.uuid4().hex)
-                database.execute("INSERT INTO array (serial, identity) VALUES (?, ?)", known)
+                known = (serial, secrets.token_bytes(_SECRET_BYTES))
+                database.execute("INSERT INTO array (serial, secret) VALUES (?, ?)", known)
             elif known[0] != serial and given:
                 raise UserError(
                     f"{self._path}: belongs to array {known[0]}, not to array {serial}",
@@ -335,7 +339,7 @@ class MetadataStore:
             fill_reserve(path.parent, RESERVE_BYTES // 2)  # first, because the log takes all space of a full disk
             self._reserve_space()
         self.serial: str = known[0]
-        self.identity: str = known[1]
+        self._secret: bytes = known[1]
         self._wwids.update(database.execute("SELECT volume_id, wwid FROM retained_wwid"))
 
     def _reserve_space(self) -> None:
@@ -352,6 +356,23 @@ class MetadataStore:
                 database.execute("DELETE FROM scratch")
         except sqlite3.OperationalError as error:
             log.warning("%s: cannot reserve space: %s; free some space and restart the array", self._path, error)
+
+    @cached_property
+    def signer(self) -> Signer:
+        """The key with which this array signs its records at the witness."""
+        from target.replication.witness.signing_key import SigningKey  # see import_deferred_modules
+
+        return SigningKey(self._secret)
+
+    @property
+    def identity(self) -> str:
+        """The random name by which the peer and the witness know this state directory."""
+        return self.signer.identity
+
+    @property
+    def file_tag(self) -> str:
+        """A short random name of this state directory, for its files in directories that other arrays may use too."""
+        return sha256(b"file tag " + self._secret).hexdigest()[:8]
 
     def load_peer_identity(self, serial: str) -> str | None:
         """Return the peer's identity from the last handshake, or None if there has been none."""

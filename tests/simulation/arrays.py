@@ -345,7 +345,7 @@ class SimulatedArray:
             ),
             pairs=pairs,
             witness=WitnessConfig(endpoints=(WitnessEndpoint(self.name, self.etcd.port),))
-            if features.is_active_active
+            if features.has_witness
             else None,
             copy_rate=features.copy_rate,
         )

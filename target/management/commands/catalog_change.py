@@ -80,9 +80,10 @@ class CatalogChange:
 
     async def _publish_revocations(self) -> None:
         context = self.context
-        if self.absent_site and context.array.config.witness is not None:
+        peer = context.array.peer
+        if self.absent_site and peer is not None and context.array.config.witness is not None:
             try:
-                await publish_outline(context.array, context.catalog)
+                await publish_outline(peer.witness, context.catalog)
             except StoreUnreachable as error:
                 context.note(f"warning: the witness cannot pass this change to {self.absent_site} yet: {error}")
 

@@ -129,7 +129,7 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
     Raises UserError if no endpoint works, if the key has another value, or if the endpoints are not one cluster.
     """
     config = context.array.config
-    _, link = require_link(context)
+    peer, link = require_link(context)
     if (witness := derive_witness(request.settings)) is None:
         raise UserError("witness set: no endpoint is given", fix="to have no witness, run pairvol witness remove")
     witness.check()
@@ -148,6 +148,7 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
                 raise UserError(
                     f"{url} belongs to another etcd cluster than the rest", fix="list the members of only one"
                 )
+        peer.witness.clear_report()
         return [
             f"{config.site_name} cannot use {url}: {error}" for url, error in client.endpoint_errors.items() if error
         ]

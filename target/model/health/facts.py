@@ -226,7 +226,7 @@ class EndpointFacts(Message, frozen=True):
 
 
 class WitnessFacts(Message, frozen=True):
-    """The witness as one array sees it. The array polls it only if ``is_needed``, that is, for active/active pairs."""
+    """The witness as one array sees it. ``is_needed`` is True if the array has active/active pairs."""
 
     is_needed: bool = False
     is_usable: bool = False
@@ -234,6 +234,8 @@ class WitnessFacts(Message, frozen=True):
     """The reason why the witness is unusable; "" if it is usable, or if the first polls have not ended."""
     since: float | None = None
     endpoints: tuple[EndpointFacts, ...] = ()
+    false_key: str = ""
+    """The key of a false record that the witness has returned since it was last set; otherwise ""."""
 
 
 class FileSystemFacts(Message, frozen=True):
@@ -387,7 +389,7 @@ class SiteFacts(Message, frozen=True):
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
-        witness = replace(self.witness, reason="", endpoints=())
+        witness = replace(self.witness, reason="", endpoints=(), false_key="")
         without_hosts = (replace(each, hosts=(), single_site_hosts=(), quorum_hosts=()) for each in volumes)
         visible = tuple(
             replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")

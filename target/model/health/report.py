@@ -74,6 +74,7 @@ class Kind(StrEnum):
     LINK_SETTINGS = "link_settings"
     WITNESS_UNUSABLE = "witness_unusable"
     WITNESS_ENDPOINT = "witness_endpoint"
+    WITNESS_FALSE_RECORD = "witness_false_record"
     NOT_PROTECTED = "not_protected"
     ONLY_REPLICA = "only_replica"
     QUORUM_BLOCKED = "quorum_blocked"

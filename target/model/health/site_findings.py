@@ -202,6 +202,9 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     link = sites[0].link
     order = f", after {link.peer_name} has returned or been replaced" if link is not None and not link.is_up else ""
     replace_witness = Fix(f"If the witness is lost for good{order}", "pairvol witness set TOKEN")
+    level = Level.AT_RISK if any(site.witness.is_needed for site in sites) else Level.HEALTHY
+    if informed := [site for site in sites if site.witness.false_key]:
+        yield _report_false_record(informed[0])
     for (kind, text, detail), times in found.items():
         only_at = next(iter(times)) if len(times) < len(sites) else ""
         yield Finding(
@@ -210,15 +213,20 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             text,
             "; ".join(filter(None, (only_at and f"seen from {only_at}", detail))),
             min(filter(None, times.values()), default=None),
+            level,
             site=only_at,
             fixes=(replace_witness,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
         )
 
 
+def _report_false_record(site: SiteFacts) -> Finding:
+    detail = f"{site.name} has ignored {site.witness.false_key}; the witness is faulty, or somebody else has its token"
+    fixes = _ROTATE_WITNESS, Fix("Then, or with another witness", "pairvol witness set TOKEN")
+    return Finding(Kind.WITNESS_FALSE_RECORD, "witness", "has returned a false record", detail, fixes=fixes)
+
+
 def _list_witness_problems(site: SiteFacts) -> Iterator[tuple[Kind, str, str, float | None]]:
     witness = site.witness
-    if not witness.is_needed:
-        return
     failed = [endpoint for endpoint in witness.endpoints if endpoint.error]
     if failed and len(failed) < len(witness.endpoints):
         for each in failed:

@@ -24,6 +24,7 @@ from target.model.health.facts import (
 )
 from target.model.health.headline import select_volumes
 from target.model.health.report import Health, Kind, Level
+from target.model.health.site_findings import check_witness
 from tests.support.health import P_VOL
 
 GIB = 1 << 30
@@ -291,7 +292,14 @@ def test_witness_problem_of_one_site_names_that_site_and_does_not_suggest_a_new_
 def test_failed_endpoint_is_a_risk_although_the_witness_is_usable() -> None:
     witness = replace(WITNESS, endpoints=(*WITNESS.endpoints, EndpointFacts("https://192.0.2.10:2379", "timeout")))
     assert kinds(evaluate(replace(PARIS, witness=witness))) == [Kind.WITNESS_ENDPOINT]
-    assert not kinds(evaluate(replace(PARIS, witness=replace(witness, is_needed=False))))
+
+
+def test_failed_witness_is_no_risk_without_active_active_volumes_unless_it_has_lied() -> None:
+    witness = replace(WITNESS, is_needed=False, is_usable=False, reason="timeout")
+    (finding,) = check_witness([replace(PARIS, witness=witness)])
+    assert (finding.kind, finding.level) == (Kind.WITNESS_UNUSABLE, Level.HEALTHY)
+    finding, _ = check_witness([replace(PARIS, witness=replace(witness, false_key="pairvol/mark/1"))])
+    assert (finding.kind, finding.level) == (Kind.WITNESS_FALSE_RECORD, Level.AT_RISK)
 
 
 @pytest.mark.parametrize(
