@@ -97,7 +97,7 @@ def observe(mark: Mark, members: Sequence[ServedVolume]) -> Mark:
     for volume in members:
         replica = None if volume.control is None else volume.control.replica
         if replica is None or replica.role is PairRole.SMPL:
-            mark = replace(mark, line="") if volume.has_foreign_writes else mark
+            mark = replace(mark, line="", accepted="") if volume.has_foreign_writes else mark
         elif replica.current.data in DAMAGED_STATES:
             doubted.add(volume.wwid)
         elif replica.record.state is PairState.PAIR:

@@ -360,14 +360,21 @@ class BackupJob(_Job[BackupSchedule]):
         is_requested = self._is_requested
         self._is_requested = False
         with self.connect() as vault:
-            await self._compare(vault)
-        # After a restore, the vault reports the break that the restore has ended until it gets a point.
-        has_break = self.inventory is not None and any(each.unresolved for each in self.inventory.points)
-        is_resolved = self._status.is_active and has_break and self._status.newer is None
-        if is_requested or is_resolved or self._is_due():
+            provenance = await self._compare(vault)
+        if is_requested or self._is_due() or self._is_history_outdated(provenance):
             async with self.slots:
                 with vault:
                     await self._transfer(vault, is_manual=is_requested)
+
+    def _is_history_outdated(self, provenance: Provenance) -> bool:
+        """Return True if only a new point can prevent a false report of a break."""
+        if not self._status.is_active or self._status.newer is not None or self.inventory is None:
+            return False
+        here = provenance.sender
+        senders = {each.provenance.sender.identity for each in self.inventory.points if each.id == provenance.continues}
+        has_new_peer = bool(here.peer_identity and senders - {here.identity, here.peer_identity})
+        was_restored = any(each.unresolved for each in self.inventory.points)
+        return has_new_peer or was_restored  # a new peer could not tell that it has the data of its predecessor
 
     async def _compare(self, vault: VaultClient) -> Provenance:
         """Update the status from the vault's points, and return the provenance that a transfer would have now."""

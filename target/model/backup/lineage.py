@@ -30,6 +30,8 @@ class Mark(Stored, frozen=True):
 
     line: str = ""
     number: Unsigned = 0
+    accepted: str = ""
+    """The ID of the last point that the site has found its data to include. The evidence ends with its peer."""
     rejected: str = ""
     """The ID of the last point that the site has found to have data which its own lacks."""
     doubted: frozenset[str] = frozenset()
@@ -59,6 +61,8 @@ def find_continued(points: Sequence[RecoveryPoint], mark: Mark, here: Sender) ->
 
 def _has_data(point: RecoveryPoint, mark: Mark, here: Sender) -> bool:
     sender = point.provenance.sender
+    if point.id == mark.accepted:
+        return True
     if sender.identity == here.identity:
         return mark.line == point.provenance.line and mark.number >= point.provenance.number
     if sender.peer_identity == here.identity:
@@ -100,6 +104,7 @@ def continue_line(
     provenance = replace(present, line=last.line, number=number, continues=continued.id, first_wwids=first_wwids)
     return provenance, replace(
         mark,
+        accepted=continued.id,
         rejected=mark.rejected if continued is newest else newest.id,
         doubted=mark.doubted & {*last.wwids.values(), *present.wwids.values()},
         inherited=frozenset(inherited.difference(last.wwids.values())),

@@ -69,7 +69,7 @@ class Policy(Stored, frozen=True):
         for end in find_ends(readable):
             if end.generation in self.resolved:
                 resolved[end.generation] = self.resolved[end.generation]
-            elif not end.is_unresolved and end.volume not in readable[-1].provenance.lacks:
+            elif not end.is_unresolved and end.volume in readable[-1].provenance.wwids:  # else it may return
                 resolved[end.generation] = readable[end.position + 1].created_at
         return replace(
             self,

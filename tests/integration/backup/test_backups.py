@@ -150,8 +150,10 @@ async def test_backups_follow_growth_departure_and_replacement_of_volumes(instal
 
     await berlin.manage("volume remove", name="log", force=True)
     await berlin.manage("volume add", name="log", size="1M", mode="active/active", group="shop")
-    await berlin.manage("backup run", name="shop")
-    await berlin.manage("backup restore", name="shop", new_name="new")
+    point = await berlin.manage("backup run", name="shop")
+    with pytest.raises(UserError, match=f"latest is ambiguous.*{first['point']} from berlin or {point['point']}"):
+        await berlin.manage("backup restore", name="shop", new_name="new")
+    await berlin.manage("backup restore", name="shop", point=point["point"], new_name="new")
     assert await read_all(berlin, "new-db", "new-log") == await read_all(berlin, "db", "log")
     with pytest.raises(UserError, match=r"needs a writable volume log of 4MiB.*--as"):
         await berlin.manage("backup restore", name="shop", point=first["point"], force=True)

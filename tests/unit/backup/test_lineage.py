@@ -106,6 +106,25 @@ def test_failover_and_failback_continue_the_history(history: History) -> None:
     history.expect_no_break(history.berlin)
 
 
+def test_survivor_continues_the_history_after_the_removal_of_its_peer(history: History) -> None:
+    assert not history.list_newer(history.paris)
+    history.paris.sender = Sender("c")
+    history.expect_no_break(history.paris)
+
+
+def test_volume_that_is_added_again_after_a_point_without_it_is_a_break(history: History) -> None:
+    good = history.points[-1]
+    history.points.append(
+        replace(good, id="f", point="without", contents={}, provenance=replace(good.provenance, wwids={}))
+    )
+    history.expire()
+    assert history.kept == ["good", "without"] and history.latest == "without"
+    history.berlin.wwid = "new"
+    history.send(history.berlin, "x")
+    with pytest.raises(UserError, match="give good from site or x"):
+        choose_latest(history.points)
+
+
 def test_new_disk_is_a_break(history: History) -> None:
     history.berlin.wwid = "new"
     history.expect_break(history.berlin, "good")
