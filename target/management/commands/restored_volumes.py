@@ -21,6 +21,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
+from storage_model.pair.restored_wwid import make_restored_wwid
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.array.served_volume import ServedVolume
 from target.backup.copier import measure_data
@@ -51,6 +52,7 @@ from target.model.management.command import Request
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from target.model.management.volumes import VolumeResult
 from target.volumes.store_access import access_store
+from target.volumes.volume_identity import generate_volume_id
 
 log = logging.getLogger("pairvol.backup")
 
@@ -315,6 +317,8 @@ async def _complete(context: Context, vault: VaultAccess, order: _Order) -> Reco
     if _list_volumes(context, order, Pending.RESTORE):
         point = await _fill_or_give_up(context, vault, order)
         async with context.this_site():
+            for name in _list_volumes(context, order, Pending.RESTORE):  # so that their backups continue the history
+                await context.array.volumes[name].set_wwid(make_restored_wwid(generate_volume_id()))
             await show_restored(_open_hidden(context, order))
     if order.ends_backup:
         await require_vault(context).vault.retire(point.name)

@@ -173,6 +173,26 @@ async def test_second_source_has_its_own_backups_and_can_be_revoked(installation
     await installation.sites.berlin.manage("backup run", name="shop")
 
 
+async def test_restore_of_a_removed_volume_continues_its_backups_without_an_operator(
+    installation: Installation,
+) -> None:
+    berlin = installation.sites.berlin
+    await berlin.manage("volume add", name="own", size="1M")
+    await scribble(berlin, "own")
+    await installation.add_backup("own")
+    await berlin.manage("volume remove", name="own", force=True)
+    await berlin.manage("backup restore", name="own", token=installation.token, directory=str(berlin.state.parent))
+    await scribble(berlin, "own")
+    await berlin.manage("backup add", name="own", token=installation.token, every=RARELY, force=True)
+    await berlin.manage("backup run", name="own")
+    first, _ = (await berlin.manage("backup list", name="own"))["points"]
+    assert not first["unresolved"] and not await list_newer(berlin)
+
+    pack = next(installation.oslo.state.glob("vault/own/packs/*.data"))
+    with pytest.raises(UserError, match="is in the array's own vault directory"):
+        await installation.oslo.manage("volume add", name="thief", file=str(pack), size="1M", force=True)
+
+
 async def test_backups_continue_after_the_primary_has_shut_down(installation: Installation) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
