@@ -556,7 +556,7 @@ def _check_file(
     served: tuple[VolumeConfig, ...],
 ) -> None:
     """Raise UserError if the file ``path`` must not be opened or created. Blocks."""
-    check_not_reserved(array, config, path)
+    check_not_reserved(array, config.name, path)
     pair = array.find_pair(config)
     try:
         if pair is not None and pair.name in stored:

@@ -30,13 +30,11 @@ def base_directory(config: ArrayConfig) -> Path:
     return Path(config.source).parent if config.state_dir is None else Path(config.state_dir)
 
 
-def check_not_reserved(config: ArrayConfig, volume: VolumeConfig, path: Path) -> None:
+def check_not_reserved(config: ArrayConfig, volume: str, path: Path) -> None:
     """Raise UserError if ``path`` is among the secrets or the vault's files. The peer can choose it. Blocks."""
     for name in (SECRETS_DIRECTORY, VAULT_DIRECTORY):
         if config.state_dir is not None and path.resolve().is_relative_to(Path(config.state_dir, name).resolve()):
-            raise UserError(
-                f"volume {volume.name}: {path} is in the array's own {name} directory", fix="choose another"
-            )
+            raise UserError(f"volume {volume}: {path} is in the array's own {name} directory", fix="choose another")
 
 
 def check_not_misplaced(config: ArrayConfig, volume: VolumeConfig) -> None:

@@ -26,7 +26,7 @@ from target.configuration.config import ArrayConfig
 from target.configuration.lun_history import first_free
 from target.configuration.pair_parameters import check_sizes
 from target.configuration.site_record import DefaultStore, SiteRecord, Store, VolumeRecord
-from target.configuration.volume_files import base_directory
+from target.configuration.volume_files import base_directory, check_not_reserved
 from target.configuration.volumes import Pending, PointUse, SourcePoint, VolumeConfig
 from target.management.reconcile.stores import (
     choose_unused_store,
@@ -144,6 +144,7 @@ class SiteVolume:
         path = Path(requested or (await self._choose_unused_store(place, settings)).location)
         if (owner := self.list_locations().get(str(path))) is not None:
             raise UserError(f"{path} is the file of volume {owner}", fix="choose another file")
+        await access_store(path, partial(check_not_reserved, self._array.config, self.name, path))
         volume_id = await access_store(path, partial(_probe_new_file, path, settings, is_read_only))
         await self._array.storage.served_files.check_not_copy(path, volume_id, self.name, self._reloader.config.volumes)
         return path

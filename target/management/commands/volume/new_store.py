@@ -15,6 +15,7 @@ from target.array.array import Array
 from target.array.backends import BackingStore, is_stalled
 from target.configuration.config import ArrayConfig
 from target.configuration.site_record import DefaultStore, Store
+from target.configuration.volume_files import check_not_reserved
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.volume.accept import (
     adopt_store,
@@ -89,6 +90,7 @@ def _is_missing_file(path: Path) -> bool:
 
 async def check_new_file(context: Context, volume: VolumeConfig, path: Path, size_bytes: int) -> bool:
     """Return True if ``path`` has data. Raises UserError if it cannot become the volume's store, or is another's."""
+    await access_store(path, partial(check_not_reserved, context.array.config, volume.name, path))
     is_in_use = await _is_in_use(path, volume, size_bytes)
     volume_id = await access_store(path, partial(read_volume_id, path)) or ""
     await context.array.storage.served_files.check_not_copy(
