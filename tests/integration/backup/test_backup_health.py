@@ -152,6 +152,9 @@ async def test_promoted_vault_returns_to_two_protected_sites(installation: Insta
         await run(f"witness set {sites.witness.direct_url}")
         for name in ("db", "log"):
             assert "\nprotected" in await run(f"volume set {name} --active-active --group shop")
+        await run("backup promote db --as drill")  # unlike the others, it is never flattened
+        await run("volume set drill --active-active")
+        assert (bergen.state / "drill.img").read_bytes() == data[0]
         commands = await run(host_add)
         assert wwid in commands and bergen.settings["portal"] in commands
         await wait_for_findings(bergen, Kind.BACKUP_MISSING)
