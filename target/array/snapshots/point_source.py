@@ -18,7 +18,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import PointRestore, SnapshotKind
-from storage_model.volume import VolumeError
+from storage_model.volume import MediumFailure, VolumeError
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.sources import ListChanges, RestoreProgress, RestoreSource, UnfinishedPoint
 from target.array.volumes import ServedVolumes
@@ -80,6 +80,8 @@ class PointSource(UnfinishedPoint, RestoreSource):
 
         order = self._order
         was_stored = bool(self.list_stored())
+        for name in () if was_stored else self.volumes:
+            await _check_writable(self._volumes[name])
         await mark_changes(list_all)
         kept = (order.kept_wwids or {}).items()
         wwids = wwids or {name: wwid for name, wwid in kept if wwid != self._volumes[name].unit.identity.serial}
@@ -163,6 +165,22 @@ class PointSource(UnfinishedPoint, RestoreSource):
     async def _flush(self) -> None:
         for name in self.volumes:
             await self._volumes.require(name).flush_and_stamp(should_flush=True)
+
+
+async def _check_writable(volume: ServedVolume) -> None:
+    """Rewrite the last block, so that a disk that takes no writes is refused while its volume still serves."""
+    block_bytes = volume.config.block_length
+    offset_bytes = _get_size(volume) - block_bytes
+    try:
+        data = await volume.filter.read(offset_bytes, block_bytes)
+    except MediumFailure:  # a bad block, which the restore overwrites
+        return
+    try:
+        await volume.filter.write(offset_bytes, bytes(data))
+        await volume.filter.flush()
+    except MediumFailure as error:
+        problem = f"volume {volume.name} cannot be written: {error}"
+        raise UserError(problem, fix="repair its disk, or restore that volume to another with --file PATH") from None
 
 
 def _get_size(volume: ServedVolume) -> int:
