@@ -18,6 +18,9 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
     paths = {site: path for site, path in found.items() if path is not None}
     wwids = [path.wwid for path in paths.values()]
     active = [path.wwid for path in paths.values() if path.is_active]
+    for site, path in paths.items():
+        if may_change_wwid and path.is_active and site.site == installation.good_site:
+            volume.wwid = path.wwid  # a restore that takes over leaves a cut-off peer with the old disk
     if active and volume.wwid not in active:
         if is_announced:
             volume.wwid = active[0]
