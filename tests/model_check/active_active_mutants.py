@@ -209,6 +209,10 @@ def _last_mark_may_be_missing() -> Patches:
     return [(WitnessRegisters, "set_if_absent", named)]
 
 
+def _own_rollback_is_ignored() -> Patches:
+    return [*_marks_do_not_count(), (WitnessRegisters, "_record_own_rollback", _does_nothing)]
+
+
 def _signatures_are_ignored() -> Patches:
     return [(PlainSigner, "verify", lambda self, key, value, identities: value.removeprefix(FORGED))]
 
@@ -395,7 +399,7 @@ ACTIVE_ACTIVE = (
     Mutant("last-mark-missing", "a witness that lost its latest generation is trusted",
             SCOPES["active-active-witness-restored"], _last_mark_may_be_missing),
     Mutant("restored-array-counts", "a restored array runs the tiebreak on an obsolete register",
-            SCOPES["active-active-restored"], _marks_do_not_count),
+            SCOPES["active-active-restored"], _own_rollback_is_ignored),
     Mutant("rollback-only-adopted", "a restored array adopts its later generation, but does not mark its replica",
             SCOPES["active-active-restored"], _rollback_is_only_adopted),
     Mutant("claims-not-restored", "the winner leaves a register empty that the witness has lost",
