@@ -295,9 +295,6 @@ _BLINKS = (
           in_turn=True),
     Scope("takeover-notice", "the link breaks, an operator takes over at B, and the witness relays that", (0,),
           Budget(writes=1, cuts=1, takeovers=1, relays=2), fence=FenceLevel.NEVER, state=PairState.PAIR, recovers=True),
-    Scope("takeover-replay", "the witness repeats a forced takeover after the P-VOL has moved back", (),
-          Budget(cuts=2, takeovers=1, splits=1, swaps=1, relays=1, replays=1), fence=FenceLevel.NEVER, recovers=True,
-          in_turn=True),
 )  # fmt: skip
 _LOSSES = (
     Scope("restored", "a host writes, and either array is restored from an earlier backup", (0,),

@@ -8,9 +8,9 @@ from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES
 
 
-def _epoch_is_ignored(check: str) -> Patches:
-    original = getattr(staleness, check)
-    return [(staleness, check, lambda replica, entry: original(replica, replace(entry, epoch=99)))]
+def _epoch_is_ignored() -> Patches:
+    original = staleness._lacks_writes
+    return [(staleness, "_lacks_writes", lambda replica, entry: original(replica, replace(entry, epoch=99)))]
 
 
 def _resync_counts_as_stale() -> Patches:
@@ -24,11 +24,9 @@ STALENESS = (
     Mutant("writes-not-relayed", "an S-VOL ignores the peer's writes that the witness shows", SCOPES["stale-notice"],
            lambda: [(staleness, "_lacks_writes", lambda *_: False)]),
     Mutant("old-writes-count", "a notice of writes stays valid after the resync", SCOPES["stale-notice"],
-           lambda: _epoch_is_ignored("_lacks_writes")),
+           _epoch_is_ignored),
     Mutant("resync-counts-as-stale", "a notice covers the epoch of a prepared resync", SCOPES["stale-notice"],
            _resync_counts_as_stale),
     Mutant("takeover-not-relayed", "a P-VOL ignores the takeover that the witness shows", SCOPES["takeover-notice"],
            lambda: [(staleness, "_is_superseded", lambda *_: False)]),
-    Mutant("old-takeover-counts", "a notice of a takeover stays valid after the resync", SCOPES["takeover-replay"],
-           lambda: _epoch_is_ignored("_is_superseded")),
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Staleness notices of active/passive pairs. The model checker covers their epochs."""
+"""Staleness notices of active/passive pairs. The model checker covers the epochs of written volumes."""
 
 import asyncio
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ import pytest
 from storage_model.pair.generation import Generation
 from storage_model.pair.states import FenceLevel, PairState
 from target.harness.waiting import wait_until
-from target.replication.failover.staleness import StalenessExchange
+from target.replication.failover.staleness import StalenessEntry, StalenessExchange, StalenessNotice
 from target.replication.replica.replica import Replica
 from target.replication.witness.signed_store import SignedStore
 from tests.support.two_sites.hosts import write
@@ -43,3 +43,18 @@ async def test_s_vol_is_stale_only_by_a_current_notice_of_a_data_volume(situatio
             store, pair.b.replica, Generation(peer=6 if situation == "from before the last connection" else 5)
         )
         assert pair.b.replica.record.is_known_stale(pair.b.serial) is (situation == "current")
+
+
+@pytest.mark.parametrize(("later", "suffix", "is_fenced"), [(1, "", True), (0, "", False), (1, "new", False)])
+async def test_p_vol_is_fenced_only_by_a_later_takeover_of_its_wwid(later: int, suffix: str, is_fenced: bool) -> None:
+    store = Store()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await pair.disconnect()
+        replica = pair.a.replica
+        await wait_until(lambda: replica.state is PairState.PSUE, what="the suspension")
+        epoch = replica.record.committed.epoch + later
+        entry = StalenessEntry(replica.identity.name, epoch, taken_wwid=replica.wwid + suffix)
+        store.data[f"pairvol/stale/{pair.b.serial}"] = StalenessNotice(1, (entry,)).encode().decode()
+        await exchange(store, replica, Generation())
+        assert replica.is_fenced is is_fenced
