@@ -76,7 +76,7 @@ class Disaster:
         raise NotImplementedError
 
     async def respond(self) -> None:
-        """Do what the recovery pages say, as far as health does not."""
+        """Do what the recovery page says, as far as health does not."""
         await self.shop.hesitate()
 
     def leave_only_the_vault(self) -> None:

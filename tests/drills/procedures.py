@@ -1,4 +1,4 @@
-"""The procedures of the recovery pages, for the disasters for which health alone cannot know the right step."""
+"""The procedures of the recovery page, for the disasters for which health alone cannot know the right step."""
 
 from scripts.harness.managed_sites import ManagedSite
 from tests.drills.installation import GROUP, Shop
