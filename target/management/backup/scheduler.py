@@ -383,6 +383,9 @@ class BackupJob(_Job[BackupSchedule]):
         provenance, mark = self._place(points)
         if self._status.is_active and provenance.wwids:
             self._marks.set(self.name, mark)
+            has_sent_last = bool(points) and points[-1].provenance.sender.identity == provenance.sender.identity
+            if has_sent_last and not provenance.continues:
+                self._on_rolled_back()
         intact = [each for each in points if each.satisfies_schedule]
         if self._status.is_active and provenance.continues:  # the points of a superseded peer do not count
             intact = [each for each in intact if each.provenance.line == provenance.line]
@@ -393,6 +396,15 @@ class BackupJob(_Job[BackupSchedule]):
             newer=self.find_newer(inventory) if self._status.is_active or self._is_alone else None,
         )
         return provenance
+
+    def _on_rolled_back(self) -> None:
+        """Presume that each host of the volumes has cached them, because the rollback has lost the later logins."""
+        array = self._array
+        catalog = array.remote.catalog
+        for volume in find_served(array, self.name):
+            for host, settings in catalog.hosts.items():
+                if volume.name in catalog.list_host_volumes(settings, array.config.serial):
+                    array.server.attachments.presume_attached(host, volume.unit)
 
     @property
     def _is_alone(self) -> bool:

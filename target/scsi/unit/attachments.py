@@ -175,6 +175,12 @@ class Attachments:
             hosts[host] = attachment
             self.on_change(lun, host)
 
+    def presume_attached(self, host: str, unit: LogicalUnit) -> None:
+        """Attach a host to the LU until it is reattached, because the records of its sessions may have been lost."""
+        attachment = self.get(unit.lun, host) or Attachment()
+        wwid = attachment.of_lost_sessions or _get_wwid(unit)
+        self._store(unit.lun, host, replace(attachment, of_lost_sessions=wwid))
+
     def reattach(self, host: str, unit: LogicalUnit) -> None:
         """Admit a stale host to the LU, because an operator has confirmed that it has detached the earlier disk."""
         if not self.is_stale(host, unit):
