@@ -56,7 +56,10 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
             yield _report_damage(status.vault, DamagedBackup(status.name, (point,), ""))
     for facts in sites:
         for damage in facts.vault.damaged if facts.vault else ():
-            yield replace(_report_damage(facts.name, damage), site=facts.name)
+            finding = _report_damage(facts.name, damage)
+            condition = f"If it stays damaged, and you do not need its other data, run at {facts.name}"
+            deletions = (Fix(condition, f"pairvol backup delete {damage.name} {each}") for each in damage.points[-1:])
+            yield replace(finding, site=facts.name, fixes=(*finding.fixes, *deletions))
 
 
 def _report_damage(vault: str, damage: DamagedBackup) -> Finding:
