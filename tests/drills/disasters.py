@@ -1,14 +1,23 @@
 """The disasters. Each subclass of ``Disaster`` in ``DISASTERS`` is combined with the values that it lists."""
 
 import asyncio
+import copy
 import re
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 from scripts.harness.managed_sites import ManagedSite
+from target.backup import scrub
 from target.harness.waiting import wait_until
 from tests.drills import procedures
-from tests.drills.checks import attach_host, check_data_at_every_site, check_no_silent_loss, find_newest_snapshot
+from tests.drills.checks import (
+    attach_host,
+    check_data_at_every_site,
+    check_no_silent_loss,
+    check_snapshot,
+    find_newest_snapshot,
+)
 from tests.drills.installation import (
     COLD_REGION,
     GROUP,
@@ -59,6 +68,8 @@ class Disaster:
         self.best: Copy | None = None
         """The best copy that the disaster has left, or None if that has every acknowledged write."""
         self.best_point: Point | None = None
+        self.snapshot = Point("", {})
+        """The newest snapshot before the disaster."""
         self.struck_at = 0.0
 
     @property
@@ -244,12 +255,20 @@ class BadBlock(Disaster):
     async def strike(self) -> None:
         shop = self.shop
         self.damage()
-        labels = await shop.db.host.read(shop.berlin, shop.db.lun)
-        problem = "it fails" if labels is None else shop.db.contents.describe_difference(labels)
-        shop.check(not problem, Property.NO_LOSS, f"the peer has the bad block, but the host's read: {problem}")
+        await check_no_silent_loss(shop)
 
     async def respond(self) -> None:
+        shop = self.shop
         await self.keep_working()
+        if shop.kind is Kind.REPLICATED and await shop.db.host.read(shop.berlin, shop.db.lun) is None:
+            await self._replace_disk()  # only an active/active pair repairs a block when a host reads it
+
+    async def _replace_disk(self) -> None:
+        shop = self.shop
+        await check_snapshot(shop, shop.berlin, self.snapshot)
+        await shop.must(shop.berlin, f"snapshot unexport {GROUP} {self.snapshot.name} --force")
+        self.spares_snapshots = False
+        await shop.must(shop.berlin, "volume move db --site berlin --force")
 
 
 class BadBlockIsOverwritten(BadBlock):
@@ -508,6 +527,13 @@ class VaultFull(AllSitesLost):
         (oslo.state / "ballast").unlink()
         await fill_file_system(oslo.state, len(HOT_REGIONS) * REGION_BYTES)
 
+    async def respond(self) -> None:
+        shop = self.shop
+        await super().respond()
+        await attach_host(shop, copy.deepcopy(self.best or {}))
+        await check_data_at_every_site(shop)
+        (shop.oslo.state / "ballast").unlink()  # as health advises
+
 
 class VaultMoved(AllSitesLost):
     """The vault's directory has been copied with ``cp -r``, which keeps neither times nor attributes."""
@@ -542,6 +568,10 @@ class VaultBadBlock(Disaster):
     """A bit flips in old data, which all points share. A verification or the scrub must find it."""
 
     name = "vault-bad-block"
+
+    async def provide_disks(self) -> None:
+        # A jump of the wall clock does not shorten the pause between two checks for a due scrub.
+        self.shop.cleanup.enter_context(patch.object(scrub, "POLL_SECONDS", _FAILOVER_SECONDS))
 
     async def strike(self) -> None:
         shop = self.shop
@@ -622,6 +652,7 @@ class WitnessLies(Disaster):
     async def respond(self) -> None:
         if not self.shop.violations:
             await self.keep_working()
+        self.shop.inevitable_findings.add("witness_false_record")  # the simulator cannot run witness set
         self.simulated.world.etcd.data = {}
 
 

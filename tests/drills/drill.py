@@ -67,21 +67,20 @@ def list_drills() -> Iterator[Drill]:
                 yield from (each for each in drills if not each.is_redundant)
 
 
-async def _run_before_disaster(shop: Shop, disaster: Disaster) -> Point:
-    """Set up the installation, and let it work for an hour. Return its newest snapshot."""
+async def _run_before_disaster(shop: Shop, disaster: Disaster) -> None:
+    """Set up the installation, and let it work for an hour."""
     await disaster.provide_disks()
     await shop.set_up(disaster.primary)
     await disaster.save()
     await shop.work()
     data = (await shop.back_up(HOUR_SECONDS)).data
-    snapshot = Point(await checks.find_newest_snapshot(shop, shop.sites[disaster.primary]), data)
+    disaster.snapshot = Point(await checks.find_newest_snapshot(shop, shop.sites[disaster.primary]), data)
     await shop.work()
     await shop.back_up()
     await shop.work(range(3, 5))  # no recovery point has these writes
-    return snapshot
 
 
-async def _recover_and_check(shop: Shop, disaster: Disaster, snapshot: Point) -> None:
+async def _recover_and_check(shop: Shop, disaster: Disaster) -> None:
     await disaster.respond()
     await recover(shop, "")
     if shop.is_host_overlooked:
@@ -98,7 +97,7 @@ async def _recover_and_check(shop: Shop, disaster: Disaster, snapshot: Point) ->
     if disaster.best_point is not None:
         await checks.check_point(shop, disaster.best_point, "best")
     if disaster.spares_snapshots:
-        await checks.check_snapshot(shop, shop.sites[disaster.primary], snapshot)
+        await checks.check_snapshot(shop, shop.sites[disaster.primary], disaster.snapshot)
 
 
 async def _run(drill: Drill, make_shop: Callable[..., Shop], directory: Path) -> Result:
@@ -106,12 +105,12 @@ async def _run(drill: Drill, make_shop: Callable[..., Shop], directory: Path) ->
         shop = make_shop(directory, drill.kind, drill.store, drill.administrator, cleanup)
         disaster = drill.disaster(shop)
         try:
-            snapshot = await _run_before_disaster(shop, disaster)
+            await _run_before_disaster(shop, disaster)
             shop.log(f"the disaster is {disaster.name}")
             try:
                 await disaster.strike()
                 shop.log("the administrator responds")
-                await _recover_and_check(shop, disaster, snapshot)
+                await _recover_and_check(shop, disaster)
             except (ProcessFailed, WaitTimeout) as error:
                 raise Violation(Property.RECOVERS, str(error)) from None
         except Violation as violation:

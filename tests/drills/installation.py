@@ -23,8 +23,7 @@ HOUR_SECONDS = 3600
 HOT_REGIONS = range(12)
 """The regions that the host keeps rewriting."""
 COLD_REGION = 14
-"""A region that the host has written only once."""
-_USED_REGIONS = range(16)
+"""A region that the host has written only once, and whose data no other region has."""
 _BACKUP_SECONDS = 18.0
 """The time in which a backup that is due has arrived, even if its earlier attempts have failed."""
 _LATE_INTERVALS = 3
@@ -67,6 +66,7 @@ class Shop(Installation, ABC):
         self.is_host_overlooked = False
         self.is_vault_best = False
         """True if the administrator knows that no site has data as good as the vault's."""
+        self.inevitable_findings = {"snapshot_evicted"}
         self.newest_point = Point("", {})
         self.replacement: ManagedSite | None = None
         """The array that serves the group after the loss of all sites."""
@@ -118,6 +118,8 @@ class Shop(Installation, ABC):
     def judge_advice(self, condition: str, command: str) -> bool | None:
         if self.is_host_overlooked and self.overlooked_host.iqn in command:
             return False
+        if command.startswith("pairvol witness"):  # the simulated witness has no commands
+            return False
         if command.startswith("pairvol backup restore"):
             return self.is_vault_best
         if "is the one to keep" in condition:
@@ -128,7 +130,7 @@ class Shop(Installation, ABC):
 
     def is_inevitable(self, finding: dict[str, Any]) -> bool:
         is_overlooked = self.is_host_overlooked and finding["kind"] == "stale_lun_mapping"
-        return bool(self.lost_site) or is_overlooked or finding["kind"] == "snapshot_evicted"
+        return bool(self.lost_site) or is_overlooked or finding["kind"] in self.inevitable_findings
 
     async def hesitate(self) -> None:
         """Let several backup intervals pass, if the administrator is late."""
@@ -166,7 +168,8 @@ class Shop(Installation, ABC):
             path = await volume.host.find_path(self.sites[primary], volume.lun)
             assert path is not None and path.size_bytes == VOLUME_BYTES, f"the path to {volume.name} is {path}"
             volume.wwid = path.wwid
-        await self.work(_USED_REGIONS)
+        await self.work(range(COLD_REGION))
+        await self.work(range(COLD_REGION, COLD_REGION + 1))
         await self.must(berlin, f"snapshot schedule {GROUP} --every 1h --keep 24")
         await self.must(berlin, f"backup add {GROUP} {self.token} --every 5min")
         assert await self._wait_for_point(_BACKUP_SECONDS), "the first recovery point has not arrived"

@@ -21,6 +21,7 @@ _SELF_HEALING_SECONDS = 2.0
 _STUCK_SECONDS = 25.0
 """Time after which findings that stay the same count as permanent."""
 _RECOVERY_SECONDS = 120.0
+_MAX_ATTEMPTS = 2
 
 
 def has_option(line: str, *option: str) -> bool:
@@ -128,7 +129,8 @@ async def recover(installation: Installation, interrupted: str) -> None:
             changed_at = now
         lost_site = installation.lost_site
         advised = [each for site, finding in findings for each in _list_advice(installation, site, finding, lost_site)]
-        is_settled = now - changed_at > _SELF_HEALING_SECONDS and all(attempts[each] for each in advised)
+        is_exhausted = all(attempts[each] >= _MAX_ATTEMPTS for each in advised)
+        is_settled = is_exhausted and now - changed_at > _SELF_HEALING_SECONDS
         if is_settled and all(installation.is_inevitable(each) for _, each in findings):
             return
         if interrupted and any("repeat" in str(finding) for _, finding in findings):
@@ -137,7 +139,7 @@ async def recover(installation: Installation, interrupted: str) -> None:
             refused = {refusals[each] for each in advised if refusals.get(each)}
             raise Violation(Property.RECOVERS, "; ".join([*sorted(texts), *sorted(refused)]))
         advice = min(advised, key=attempts.__getitem__, default=None)
-        if advice is not None and attempts[advice] < 2 and now - changed_at > _SELF_HEALING_SECONDS:
+        if advice is not None and attempts[advice] < _MAX_ATTEMPTS and now - changed_at > _SELF_HEALING_SECONDS:
             attempts[advice] += 1
             refusals[advice] = await _follow(installation, advice)
             changed_at = changed_at if refusals[advice] else time.monotonic()
