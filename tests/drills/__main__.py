@@ -34,7 +34,7 @@ def _parse_arguments() -> argparse.Namespace:
 
 
 async def _run_mutants() -> int:
-    return int(not all([await is_caught(mutant, "tests.drills") for mutant in MUTANTS]))
+    return int(not all(await asyncio.gather(*(is_caught(mutant, "tests.drills") for mutant in MUTANTS))))
 
 
 def main() -> int:
