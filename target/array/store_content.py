@@ -137,7 +137,8 @@ class StoreContent:
             return None
         with suppress(VolumeError, TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
-                return ContentRecord(await self._sampler.read(self._list_recent_writes()), is_closed=True)
+                samples, is_complete = await self._sampler.read(self._list_recent_writes())
+                return ContentRecord(samples, is_closed=True) if is_complete else None
         return None
 
     async def save_final(self, record: ContentRecord | None) -> None:

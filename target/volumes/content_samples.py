@@ -80,30 +80,41 @@ class ContentSampler:
         self._zeroings_begun = 0
         self._zeroings_ended = 0
 
-    async def update(self, recent: Sequence[Range], snapshot: int, flush: Callable[[], Awaitable[None]]) -> None:
-        """Read and store the samples while hosts write. Raises VolumeError. Does nothing beside an unmap.
+    async def update(self, recent: Sequence[Range], snapshot: int, flush: Callable[[], Awaitable[None]]) -> bool:
+        """Read and store the samples while hosts write. Return True if all were renewed. Raises VolumeError.
 
-        ``recent`` has the latest writes, oldest first, and ``snapshot`` is the number of the newest snapshot.
+        ``recent`` has the latest writes, oldest first, and ``snapshot`` is the number of the newest snapshot. Does
+        nothing beside an unmap.
         """
         async with self._lock:
             zeroings = self._zeroings_ended
-            record = ContentRecord(await self.read(recent), snapshot=snapshot)
+            samples, is_complete = await self.read(recent)
+            record = ContentRecord(samples, snapshot=snapshot if is_complete else self.record.snapshot)
             if (record == self.record and self._is_saved) or not (record.has_data or self.record.has_data):
-                return
+                return is_complete and record == self.record
             await flush()  # after the read, so that a power loss cannot remove the sampled data
-            if zeroings == self._zeroings_begun:
-                await self._replace(record)
+            if zeroings != self._zeroings_begun:
+                return False
+            await self._replace(record)
+            return is_complete
 
-    async def read(self, recent: Sequence[Range]) -> tuple[Sample, ...]:
-        """Return the present samples, given the latest writes, oldest first. Raises VolumeError."""
+    async def read(self, recent: Sequence[Range]) -> tuple[tuple[Sample, ...], bool]:
+        """Return the samples, given the latest writes, oldest first, and whether all are current. Raises VolumeError.
+
+        An unreadable sample keeps its digest, because a failing disk is the one that is likely to be recreated.
+        """
         ends = (each for offset, length in reversed(recent) for each in (offset + length - 1, offset))
         written = self._list_blocks(ends)[:MAX_RECENT_SAMPLES]
         known = self._list_blocks([*written, *(offset for offset, _ in self.record.samples)])
         spread = () if self.record.has_data else await self._spread()
-        digests = await _read_digests(self._store, self._list_blocks([*known, *spread]))
+        offsets = self._list_blocks([*known, *spread])
+        found = await _read_digests(self._store, offsets)
+        available = dict(self.record.samples) | found
+        digests = {offset: available[offset] for offset in offsets if offset in available}
         latest = [each for each in known[:MAX_RECENT_SAMPLES] if each in digests]
         further = [offset for offset, digest in digests.items() if digest != _ZEROS and offset not in latest]
-        return tuple((offset, digests[offset]) for offset in (*latest, *further[:MAX_DATA_SAMPLES]))
+        chosen = [*latest, *further[:MAX_DATA_SAMPLES]]
+        return tuple((offset, digests[offset]) for offset in chosen), found.keys() >= set(chosen)
 
     def _list_blocks(self, offsets: Iterable[int]) -> list[int]:
         """Return the offsets of the whole blocks that contain the bytes at ``offsets``, without repetitions."""

@@ -87,6 +87,16 @@ async def test_data_that_a_store_has_brought_along_is_sampled() -> None:
     assert bench.stored.has_data
 
 
+async def test_unreadable_samples_keep_their_digests_and_their_snapshot() -> None:
+    bench = Bench()
+    await bench.write(1)
+    await bench.update()
+    before = bench.stored
+    bench.disk.fail("read")
+    assert not await bench.sampler.update(bench.recent, 7, bench.disk.flush)
+    assert bench.stored == before
+
+
 async def test_bad_block_is_no_difference() -> None:
     bench = Bench()
     for block in (1, 2, 3):
