@@ -154,6 +154,8 @@ class ServedVolume:
                 problem = "the backing store was rolled back or written while the array did not serve it"
                 await volume._on_data_changed(problem, pair, stored)
                 await context.snapshots.invalidate(config.name, problem)  # last, because they are the evidence
+            elif pair and stored and backend.content is not None and backend.content.is_doubtful:
+                await context.storage.verifications.doubt(pair.name)
             return volume
         except BaseException:
             await _close_filter(context, config, side_files)

@@ -90,7 +90,8 @@ class StoreContent:
 
     async def _check_reconnected(self, export: Volume) -> None:
         """Raise VolumeError if an NBD server has come back with an empty export. Hosts may have written any sample."""
-        if await is_emptied(export, await compare_samples(export, self.record)):
+        comparison = await compare_samples(export, self.record)
+        if comparison.is_wiped or await is_emptied(export, comparison):
             raise MediumFailure(
                 f"volume {self._name}: its NBD export has come back empty; put the original back, or restart the array"
                 " and see pairvol health"

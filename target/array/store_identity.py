@@ -43,7 +43,7 @@ class ForeignFileOfOtherSize(ForeignStore):
 
 
 class ChangedStore(ForeignStore):
-    """A store with the recorded ID that has become empty, or differs from the samples of a clean close."""
+    """A store with the recorded ID that has lost its data, or differs from the samples of a clean close."""
 
     def __init__(self, problem: str, volume_id: str, *, is_certain: bool, is_empty: bool, fix: str) -> None:
         super().__init__(problem, volume_id, volume_id, fix=fix)
@@ -131,7 +131,7 @@ class StoreIdentity:
         is_empty = await is_emptied(backend.store, comparison)
         if (self.pair or not is_empty) and await self.storage.has_file_changed(backend):
             return Comparison(ContentRecord())
-        if not (is_empty or record.is_closed):
+        if not (is_empty or comparison.is_wiped or record.is_closed):
             return comparison
         name = self.volume.name
         location = backend.path or self.volume.remote_url

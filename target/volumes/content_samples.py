@@ -5,8 +5,9 @@ written last, because every older copy lacks the last change, and further blocks
 
 - **After a clean close**, every sample must match.
 - **After a crash**, hosts may have overwritten any sample, because writes are never checked against them. The store is
-  then rejected only if it has become *empty*: no sample has data any more, and neither has the rest. A sample is
-  stored only after a flush, and is dropped before an unmap, so that neither a power loss nor a discard looks like that.
+  then rejected only if it has become *empty*: no sample has data any more, and neither has the rest. If many
+  samples have lost their data, the rest does not count, because a new disk may have a label. A sample is stored only
+  after a flush, and is dropped before an unmap, so that neither a power loss nor a discard looks like that.
 - A copy-before-write snapshot shows which regions were not written. Their samples must match after a crash too.
 """
 
@@ -27,6 +28,8 @@ MAX_RECENT_SAMPLES = 32
 """The most samples of the latest writes. They may be zeros."""
 MAX_DATA_SAMPLES = 32
 """The most further samples, all of which have data."""
+MIN_CONCLUSIVE_SAMPLES = 8
+"""The number of samples with data from which it is unlikely that hosts have overwritten all just before a crash."""
 _ZEROS = ""
 """The digest of a block of zeros."""
 
@@ -56,6 +59,10 @@ class Comparison:
     differing: Sequence[int] = ()
     is_zeroed: bool = False
     """True if the samples had data, and all are zeros now."""
+    is_wiped: bool = False
+    """True if many samples had data, and all of those are zeros now."""
+    is_doubtful: bool = False
+    """True if all samples that had data have changed, and they are many or are zeros now."""
 
 
 async def compare_samples(store: Volume, record: ContentRecord) -> Comparison:
@@ -65,7 +72,11 @@ async def compare_samples(store: Volume, record: ContentRecord) -> Comparison:
     found |= await _read_digests(store, inside)
     differing = [offset for offset, digest in record.samples if found.get(offset, digest) != digest]
     is_zeroed = record.has_data and all(found.get(offset) == _ZEROS for offset, _ in record.samples)
-    return Comparison(record, differing, is_zeroed)
+    with_data = {offset for offset, digest in record.samples if digest != _ZEROS and offset in found}
+    are_many = len(with_data) >= MIN_CONCLUSIVE_SAMPLES
+    are_zeros = {found[offset] for offset in with_data} == {_ZEROS}
+    is_doubtful = are_zeros or (are_many and with_data.issubset(differing))
+    return Comparison(record, differing, is_zeroed, is_wiped=are_many and are_zeros, is_doubtful=is_doubtful)
 
 
 class ContentSampler:

@@ -69,6 +69,21 @@ async def test_store_that_is_empty_after_a_crash_stays_offline(tmp_path: Path) -
         assert "is empty" in describe_offline(array)
 
 
+async def fill_and_sample(array: Array) -> None:
+    await array.units[0].volume.write(0, OLD * (SIZE_BYTES // len(OLD)))
+    await array.volumes["v"].flush_and_stamp(should_flush=True)
+
+
+async def test_label_does_not_hide_a_store_that_was_recreated_after_a_crash(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        await fill_and_sample(array)
+        await array.crash()
+    overwrite_unseen(tmp_path / "v.img", bytes(SIZE_BYTES))
+    overwrite_unseen(tmp_path / "v.img", b"LABELONE", UNSAMPLED_OFFSET)
+    async with running(tmp_path) as array:
+        assert "has older or other data" in describe_offline(array)
+
+
 @pytest.mark.parametrize("change", ["overwrite", "zero the samples", "unmap", "restore"])
 async def test_crash_after_a_change_of_all_samples_raises_no_alarm(tmp_path: Path, change: str) -> None:
     async with running(tmp_path) as array:
@@ -185,6 +200,17 @@ async def test_primary_that_was_missing_is_verified_and_overwrites_nothing(sites
     await return_late_with_a_difference(sites.berlin)
     await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
     assert await read_all(sites.paris, "db") == before
+
+
+@pytest.mark.slow
+async def test_primary_that_matches_no_sample_after_a_crash_is_verified(sites: ManagedSites) -> None:
+    await sites.berlin.stop()  # so that all data is sampled
+    await sites.berlin.start()
+    await wait_for_outcome(sites.berlin, Outcome.COPIED)
+    await sites.berlin.kill()
+    overwrite_unseen(sites.berlin.state / "db.img", b"x" * MIB)
+    await sites.berlin.start()
+    await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
 
 
 @pytest.mark.slow

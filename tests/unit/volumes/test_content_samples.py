@@ -97,6 +97,28 @@ async def test_unreadable_samples_keep_their_digests_and_their_snapshot() -> Non
     assert bench.stored == before
 
 
+@pytest.mark.parametrize(
+    ("sampled", "changed", "byte", "is_wiped", "is_doubtful"),
+    [
+        (8, 8, 0, True, True),
+        (8, 7, 0, False, False),
+        (7, 7, 0, False, True),
+        (8, 8, 1, False, True),
+        (7, 7, 1, False, False),
+    ],
+)
+async def test_only_a_change_of_all_samples_is_suspicious(
+    sampled: int, changed: int, byte: int, is_wiped: bool, is_doubtful: bool
+) -> None:
+    bench = Bench()
+    for block in range(sampled):
+        await bench.write(block)
+    await bench.update()
+    await bench.write(0, bytes([byte]) * changed * SAMPLE_BYTES)
+    comparison = await compare_samples(bench.disk, bench.stored)
+    assert (comparison.is_wiped, comparison.is_doubtful) == (is_wiped, is_doubtful)
+
+
 async def test_bad_block_is_no_difference() -> None:
     bench = Bench()
     for block in (1, 2, 3):
