@@ -79,6 +79,9 @@ class StoreContent:
         self._search = BackgroundTasks(f"volume {name}")
         self.is_outdated = False
         """True if the store was written since the last call of :meth:`update` began."""
+        self._changes = 0
+        self._sampled_changes: int | None = None
+        """The value of ``_changes`` for which the record is known to be exact."""
         if isinstance(self._store, NbdVolume):
             self._store.check_content = self._check_reconnected
         volume.zeroing = self._sampler.zeroing
@@ -87,6 +90,11 @@ class StoreContent:
     @property
     def record(self) -> ContentRecord:
         return self._sampler.record
+
+    @property
+    def _is_exact(self) -> bool:
+        """True if the array has not written since it took the samples. New ones could only hide a foreign change."""
+        return self._sampled_changes == self._changes and self.record.has_data
 
     async def _check_reconnected(self, export: Volume) -> None:
         """Raise VolumeError if an NBD server has come back with an empty export. Hosts may have written any sample."""
@@ -99,6 +107,7 @@ class StoreContent:
 
     def _on_written(self) -> None:
         self.is_outdated = True
+        self._changes += 1
         if not (self.record.has_data or self._search):
             self._search.add(asyncio.create_task(self._search_data()))
 
@@ -114,12 +123,18 @@ class StoreContent:
         """Take and store the samples. After an error, the previous ones stay valid."""
         self.is_outdated = False
         self._volume.watch_writes(self._on_written)
-        await self._sample()
+        changes = self._changes if self._volume.is_idle else None  # a blocked write may end unnoticed
+        if await self._sample():
+            self._sampled_changes = changes
 
-    async def _sample(self) -> None:
+    async def _sample(self) -> bool:
+        """Return True if all samples were renewed."""
         newest = max(_list_valid(self._snapshots, self._name), default=0)
         with suppress(VolumeError):  # the next write or flush of a host reports it
-            await self._sampler.update(self._list_recent_writes(), newest, self._store.flush)
+            if not self._is_exact:
+                return await self._sampler.update(self._list_recent_writes(), newest, self._store.flush)
+            await self._sampler.confirm(newest)
+        return False
 
     def _list_recent_writes(self) -> list[Range]:
         """Return the latest writes, oldest first. Those on the fast path of a file do not pass the filter's code."""
@@ -136,6 +151,8 @@ class StoreContent:
         self.stop()
         if is_stalled(self._store) or not self._volume.is_idle:
             return None
+        if self._is_exact:
+            return ContentRecord(self.record.samples, is_closed=True)
         with suppress(VolumeError, TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
                 samples, is_complete = await self._sampler.read(self._list_recent_writes())

@@ -109,6 +109,11 @@ class ContentSampler:
             await self._replace(record)
             return is_complete
 
+    async def confirm(self, snapshot: int) -> None:
+        """Store that the samples were still current after the snapshot with this number. Raises VolumeError."""
+        if snapshot != self.record.snapshot or not self._is_saved:
+            await self._replace(replace(self.record, snapshot=snapshot))
+
     async def read(self, recent: Sequence[Range]) -> tuple[tuple[Sample, ...], bool]:
         """Return the samples, given the latest writes, oldest first, and whether all are current. Raises VolumeError.
 

@@ -84,6 +84,25 @@ async def test_label_does_not_hide_a_store_that_was_recreated_after_a_crash(tmp_
         assert "has older or other data" in describe_offline(array)
 
 
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_store_that_was_emptied_under_an_idle_array_stays_offline(tmp_path: Path, has_snapshot: bool) -> None:
+    async with running(tmp_path) as array:
+        await fill_and_sample(array)
+        overwrite_unseen(tmp_path / "v.img", bytes(SIZE_BYTES))
+        if has_snapshot:
+            await create_snapshot(array, "v", "s")
+    async with running(tmp_path) as array:
+        assert "is empty" in describe_offline(array)
+
+
+async def test_write_after_the_last_samples_raises_no_alarm_after_a_clean_stop(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        await fill_and_sample(array)
+        await array.units[0].volume.write(0, NEW)
+    async with running(tmp_path) as array:
+        assert not describe_offline(array)
+
+
 @pytest.mark.parametrize("change", ["overwrite", "zero the samples", "unmap", "restore"])
 async def test_crash_after_a_change_of_all_samples_raises_no_alarm(tmp_path: Path, change: str) -> None:
     async with running(tmp_path) as array:
