@@ -185,7 +185,9 @@ class Attachments:
         """Admit a stale host to the LU, because an operator has confirmed that it has detached the earlier disk."""
         if not self.is_stale(host, unit):
             return
-        self._store(unit.lun, host, Attachment(admitted=_get_wwid(unit)))
+        wwid = _get_wwid(unit)
+        has_disk_at_peer = self._luns[unit.lun][host].at_peer == wwid  # the peer has admitted it first
+        self._store(unit.lun, host, Attachment(at_peer=wwid if has_disk_at_peer else "", admitted=wwid))
         if unit.pair is not None:
             unit.pair.share_attachments({host: ""})
 

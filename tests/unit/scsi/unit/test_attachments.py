@@ -88,6 +88,14 @@ def test_returning_peer_does_not_lock_out_a_reattached_host() -> None:
     assert not table.is_stale(HOST, NEW)
 
 
+def test_reattach_keeps_the_present_disk_that_the_host_has_at_the_peer() -> None:
+    table = Attachments()
+    use(table, OLD)
+    table.record_peer_report(NEW, report_of_peer(NEW))
+    table.reattach(HOST, NEW)
+    assert not table.is_stale(HOST, NEW) and table.is_stale(HOST, disk("newer"))
+
+
 @pytest.mark.parametrize("reads_wwid", [False, True])
 @pytest.mark.parametrize("at_lost_array", [OLD, NEW], ids=["old disk", "present disk"])
 def test_host_continues_at_a_rebuilt_array_only_with_the_present_disk(
