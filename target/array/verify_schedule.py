@@ -96,8 +96,8 @@ class VerifySchedule:
             problem = verify.abort_reason if outcome is Outcome.FAILED else ""
             last = replace(following, outcome=outcome, problem=problem, doubts=_list_doubts(own, at_peer))
         elif _can_verify(replica) and (self._take_full_copy(replica) or last is None):
-            last = replace(following, doubts=() if last is None else last.doubts)
-        is_compared = last is not None and own.doubted_at in last.doubts and last.outcome is not Outcome.FAILED
+            last = replace(following, doubts=() if last is None else last.ended_doubts)
+        is_compared = last is not None and own.doubted_at in last.ended_doubts
         return Verification(last, None if is_compared else own.doubted_at)
 
     def _take_ended_verify(self, replica: Replica) -> VerifyProgress | None:

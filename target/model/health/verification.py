@@ -7,7 +7,7 @@ from storage_model.formats import Stored, Unsigned
 
 DEFAULT_INTERVAL_SECONDS = 30 * 86400
 MAX_RETRY_SECONDS = 86400
-"""The longest time after which a failed verify is repeated."""
+"""The longest time after which a failed verify, or the cancelled one of a doubted replica, is repeated."""
 
 
 class Outcome(StrEnum):
@@ -30,6 +30,11 @@ class VerifyResult(Stored, frozen=True):
     doubts: tuple[float, ...] = ()
     """The values of ``Verification.doubted_at``, at either site, for which a verify has run."""
 
+    @property
+    def ended_doubts(self) -> tuple[float, ...]:
+        """The ``doubts`` for which the replicas were compared in full."""
+        return () if self.outcome in (Outcome.CANCELLED, Outcome.FAILED) else self.doubts
+
 
 class Verification(Stored, frozen=True):
     """The state of the verification of one pair at one site."""
@@ -44,4 +49,6 @@ def is_verify_due(last: VerifyResult, doubts: Collection[float], every_seconds: 
     if any(each not in last.doubts for each in doubts):
         return True
     pause_seconds = min(every_seconds, MAX_RETRY_SECONDS) if last.outcome is Outcome.FAILED else every_seconds
+    if any(each not in last.ended_doubts for each in doubts):
+        pause_seconds = min(every_seconds or MAX_RETRY_SECONDS, MAX_RETRY_SECONDS)
     return bool(pause_seconds) and abs(now - last.ended_at) >= pause_seconds  # the clock may have gone back

@@ -28,3 +28,12 @@ def test_each_doubt_starts_one_verify_even_without_a_schedule() -> None:
     last = VerifyResult(1, 10.0, Outcome.EQUAL, doubts=(5.0,))
     assert not is_verify_due(last, (5.0,), 0, 11.0)
     assert is_verify_due(last, (5.0, 3.0), 0, 11.0)
+
+
+@pytest.mark.parametrize("outcome", [Outcome.CANCELLED, Outcome.FAILED])
+@pytest.mark.parametrize("every_seconds", [0, MONTH_SECONDS])
+def test_incomplete_verify_ends_no_doubt_and_is_repeated(outcome: Outcome, every_seconds: int) -> None:
+    last = VerifyResult(1, 0.0, outcome, doubts=(5.0,))
+    assert not last.ended_doubts
+    assert not is_verify_due(last, (5.0,), every_seconds, MAX_RETRY_SECONDS - 1)
+    assert is_verify_due(last, (5.0,), every_seconds, MAX_RETRY_SECONDS)
