@@ -63,7 +63,7 @@ class Backend:
     marker: PairMarker | None = None
     """The mark of a replica, if the store is a file or block device."""
     content: Comparison | None = None
-    """Set if the store has content samples. ``open_store`` replaces it with the result of comparing them."""
+    """Set if the store can have content samples. ``open_store`` replaces it with the result of comparing them."""
     backed: BackedVolume | None = None
     """The store over its recovery point, which ``open_store`` adds if the store lacks regions."""
 

@@ -176,7 +176,7 @@ class ServedVolume:
             await self.set_wwid(generate_volume_id())
 
     def _watch_content(self) -> StoreContent | None:
-        if self.backend.content is None:
+        if self.backend.content is None or self.backend.backed is not None:  # flattening writes below the filter
             return None
         context = self._context
         return StoreContent(self.name, self.backend, self.filter, context.snapshots, context.storage.metadata)
@@ -340,8 +340,14 @@ class ServedVolume:
             await (self.store if self.control is None else self.control.replica).flush()
         if self.content is not None:
             await self.content.update()
-            if (path := self.backend.regular_file) is not None and isinstance(store := self.store, FileVolume):
-                await self._context.storage.closed_volumes.stamp(self.backend.volume_id, path, store.inode)
+        path = self.backend.regular_file
+        if self.backend.content is not None and path is not None and isinstance(store := self.store, FileVolume):
+            await self._context.storage.closed_volumes.stamp(self.backend.volume_id, path, store.inode)
+
+    @property
+    def is_stamp_due(self) -> bool:
+        """True if the store may have changed since :meth:`flush_and_stamp`. That is always so until it is flattened."""
+        return self.backend.content is not None and (self.content is None or self.content.is_outdated)
 
     @property
     def has_inherited_writes(self) -> bool:
@@ -371,6 +377,7 @@ class ServedVolume:
         if (backed := self.backend.backed) is not None:
             self.backend = replace(self.backend, backed=None)
             self.filter.bypass(self.store)
+            self.content = self._watch_content()
             await backed.close_map()
             await self._context.storage.delete_region_map(self.backend)
 
@@ -499,9 +506,7 @@ async def open_store(
             await storage.served_files.confirm(config, backend.volume_id)
         is_known = was_served or (not is_new and bool(context.snapshots.list_records(volume=config.name)))
         is_backed = config.source_point is not None and config.source_point.is_backing
-        if is_backed:  # flattening writes below the snapshots, which would contradict the samples
-            backend = replace(backend, content=None)
-        if backend.content is not None and is_known:
+        if backend.content is not None and is_known and not is_backed:
             async with asyncio.timeout(OPEN_TIMEOUT_SECONDS):
                 backend = replace(backend, content=await identity.examine_content(backend))
         backend = replace(backend, side_files=await _open_side_files(context, config, backend, was_served=was_served))

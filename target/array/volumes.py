@@ -431,7 +431,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     async def flush_after_crash(self, volumes: Iterable[ServedVolume]) -> None:
         """Flush the writes that a crashed process has left in the page cache, and stamp the stores. Waits briefly."""
-        due = [each for each in volumes if each.has_inherited_writes or each.content is not None]
+        due = [each for each in volumes if each.has_inherited_writes or each.backend.content is not None]
         if tasks := [self._start_stamp(each, should_flush=each.has_inherited_writes) for each in due]:
             await asyncio.wait(tasks, timeout=START_FLUSH_TIMEOUT_SECONDS)
 
@@ -453,8 +453,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         while True:
             await asyncio.sleep(STAMP_INTERVAL_SECONDS)
             for volume in list(self.values()):
-                is_due = volume.content is not None and volume.content.is_outdated and not volume.is_stalled
-                if is_due and self.get(volume.name) is volume:
+                if volume.is_stamp_due and not volume.is_stalled and self.get(volume.name) is volume:
                     await asyncio.wait([self._start_stamp(volume, should_flush=True)], timeout=STAMP_INTERVAL_SECONDS)
 
     def add(self, volume: ServedVolume) -> None:

@@ -197,6 +197,18 @@ async def test_promotion_keeps_its_settings_and_its_point(installation: Installa
     assert not list(oslo.state.glob("*.regions"))
 
 
+async def test_flattened_volume_that_is_empty_after_a_crash_stays_offline(installation: Installation) -> None:
+    oslo = installation.oslo
+    await scribble(installation.sites.berlin, "db", 0, SIZE_BYTES)
+    await installation.add_backup()
+    await oslo.manage("backup promote", name="shop", new_name="drill")
+    await oslo.manage("volume flatten", name="drill-db")
+    await oslo.kill()
+    (oslo.state / "drill-db.img").write_bytes(bytes(SIZE_BYTES))
+    await oslo.start()
+    assert "is empty" in (await oslo.cli("health")).output
+
+
 async def test_damaged_region_is_unreadable_until_zeros_are_accepted(installation: Installation) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
