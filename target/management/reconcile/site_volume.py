@@ -42,6 +42,7 @@ from target.model.management.catalog import Mode, VolumeSettings
 from target.model.management.catalog_version import Change
 from target.replication.control.control import PairControl
 from target.volumes.companion_files import is_taken
+from target.volumes.content_samples import ContentRecord
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
@@ -317,6 +318,7 @@ class SiteVolume:
         volume = self.require()
         record = self._require_record()
         served = array.volumes.get(self.name)
+        recorded = array.storage.served_files.find(volume)
         erased = served.backend if should_erase and served else None
         while should_erase and not await self.try_erase():  # first, because no record of the store will remain
             log.info("volume %s: erasing its image", self.name)
@@ -331,6 +333,9 @@ class SiteVolume:
             await delete_erased_file(erased.regular_file)
         if erased is not None and (erased.regular_file or record.store.rbd):
             await array.storage.served_files.forget(volume)
+        if recorded is not None:
+            with suppress(VolumeError):  # they only waste space
+                await array.metadata.save_contents({recorded.volume_id: ContentRecord()})
 
     @property
     def _bitmap_path(self) -> Path:

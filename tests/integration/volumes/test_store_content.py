@@ -4,7 +4,9 @@ The files here keep their ID, mtime and stamp, so that only their content shows 
 """
 
 import os
+import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -173,6 +175,18 @@ async def test_emptied_local_volume_is_served_only_after_a_confirmation_and_with
             await site.manage("volume accept", name="db")
         assert (await site.manage("volume accept", name="db", force=True))["wwid"] != wwid
         assert await read_all(site, "db") == [bytes(MIB)]
+
+
+@pytest.mark.slow
+async def test_removed_volume_leaves_no_samples(tmp_path: Path) -> None:
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    async with running_site(site):
+        await site.manage("volume add", name="db", size="1M")
+        await scribble(site, "db")
+        await site.manage("volume remove", name="db", force=True)
+    with closing(sqlite3.connect(site.state / "metadata.sqlite")) as database:
+        assert not database.execute("SELECT * FROM content").fetchall()
 
 
 @pytest.fixture
