@@ -105,6 +105,8 @@ class RestoreIntent(Stored, frozen=True):
     """The WWID of the restored data, or "" if the volume keeps its WWID."""
     marker_offset_bytes: int | None = None
     """The block that marks the volume as half restored (``target.snapshots.write_back``); None if none changes."""
+    is_marked: bool = False
+    """True once all volumes have had their markers. Until then, a volume without one is unchanged."""
 
 
 class PointRestore(Stored, frozen=True):

@@ -379,6 +379,7 @@ class ArraySnapshots:
         for record in records:  # all of them first, so that a half-restored group always has a marker
             if (marker := find_marker(record)) is not None:
                 await marker.write(self.volumes[record.volume].backing)
+        await self._update([(number, each.volume) for each in records], _as_marked)
         for record, chain in zip(records, chains, strict=True):
             assert record.restore is not None
             async with self.volumes[record.volume].bypassed():
@@ -666,6 +667,10 @@ async def _activate(number: int, pauses: Mapping[SnapshotVolume, ExitStack]) -> 
         else:
             pending.append(resume_after(activation, pause))
     await gather_all(pending)
+
+
+def _as_marked(record: SnapshotRecord) -> SnapshotRecord:
+    return replace(record, restore=record.restore and replace(record.restore, is_marked=True))
 
 
 def _as_deleted(record: SnapshotRecord) -> SnapshotRecord:

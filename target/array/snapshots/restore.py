@@ -307,17 +307,17 @@ class Restores:
 
     async def _continue(self, source: SnapshotSource, restore: Restore, pairs: RestoredPairs) -> None:
         """Continue a restore if its volumes are half restored. Otherwise they may have later writes of hosts."""
+        changed = restore.volumes
         if await source.is_half_restored():
             self.check(source)
             log.info("%s: resuming its restore", restore.label)
             await self._write_back(source, restore)
+        elif any(each.restore and each.restore.is_marked for each in source.records):
+            log.warning("%s: its restore had finished, so the volumes keep their present data", restore.label)
         else:
-            log.warning(
-                "%s: its restore is not resumed, because no volume is half restored: it had either finished or changed"
-                " nothing yet. The volumes keep their present data",
-                restore.label,
-            )
-        await self._end(restore, restore.volumes)
+            log.warning("%s: its restore had not begun; the volumes keep their data and their WWIDs", restore.label)
+            changed = []
+        await self._end(restore, changed)
         self._start_resync(pairs, pairs.controls)
 
     async def _give_up(self, restore: Restore, pairs: RestoredPairs) -> None:

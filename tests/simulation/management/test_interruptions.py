@@ -18,6 +18,7 @@ REGRESSIONS = (
     "remove-scheduled/cut-link/1",
     "set-group/power-berlin/12",
     "move/kill-berlin/8",
+    "restore-local/kill-berlin/3",
     "restore-secondary/cut-link/20",
     "swap/kill-berlin/3",
 )
