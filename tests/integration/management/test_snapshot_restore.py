@@ -548,6 +548,7 @@ async def test_snapshot_is_invalid_after_a_backup_has_replaced_a_file_that_a_cra
 ) -> None:
     path = tmp_path / "v.img"
     async with running(tmp_path, FILE + OTHER) as array:
+        await array.units[0].volume.write(0, b"e" * len(OLD))  # an empty file would keep the volume offline
         backup = path.read_bytes()
         await snapshot_and_overwrite(array)
         await array.crash()
