@@ -1,5 +1,6 @@
 """The lookup and the download of a recovery point, for the commands that restore one. [IO]"""
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
@@ -21,15 +22,15 @@ from target.model.management.progress import Progress
 _MAX_SUGGESTIONS = 3
 
 
-async def _list_points(vault: VaultAccess, name: str) -> Sequence[RecoveryPoint]:
-    """Return the points of the backup ``name``, or else the parts of other backups with that volume, oldest first."""
-    if points := (await vault.call(LIST, ListRequest(name))).points:
-        return points
+async def _list_parts(vault: VaultAccess, name: str, after: float) -> list[RecoveryPoint]:
+    """Return the parts of other backups with the volume ``name``, from ``after`` that Unix time, oldest first."""
     volume, _, source = name.partition("@")
     parts: list[RecoveryPoint] = []
     for newest in (await vault.call(LIST, ListRequest())).points:
-        if newest.name.partition("@")[2] == source:
-            points = (await vault.call(LIST, ListRequest(newest.name))).points
+        if newest.name != name and newest.name.partition("@")[2] == source and newest.created_at > after:
+            points = [
+                each for each in (await vault.call(LIST, ListRequest(newest.name))).points if each.created_at > after
+            ]
             found = [part for each in points if (part := select_volumes(each, [volume])).volumes]
             unreadable = [each for each in points if not each.volumes]  # they may have the volume too
             parts += found and found + unreadable
@@ -47,7 +48,15 @@ def select_volumes(point: RecoveryPoint, names: Collection[str]) -> RecoveryPoin
 
 async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoint | None:
     """Return the point whose name is or starts with the requested one, or None if there are none. Raises UserError."""
-    if not (points := await _list_points(vault, request.name)):
+    own = (await vault.call(LIST, ListRequest(request.name))).points
+    parts = await _list_parts(vault, request.name, own[-1].created_at if own else -math.inf)
+    if own and parts and request.point == LATEST:
+        raise UserError(
+            f"latest is ambiguous, because the backup {parts[-1].name} has newer data of the volume {request.name}",
+            fix=f"give {parts[-1].point} for that data, or {own[-1].point} for the newest point of {request.name}",
+        )
+    labels = {each.point for each in own}
+    if not (points := [*own, *(each for each in parts if each.point not in labels)]):
         return None
     point = choose_latest(points) if request.point == LATEST else select_point(points, request.name, request.point)
     if not point.volumes:
