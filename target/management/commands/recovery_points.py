@@ -58,14 +58,24 @@ async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoi
     labels = {each.point for each in own}
     if not (points := [*own, *(each for each in parts if each.point not in labels)]):
         return None
-    point = choose_latest(points) if request.point == LATEST else select_point(points, request.name, request.point)
+    point = choose_point(points, request.name, request.point)
     if not point.volumes:
         raise explain_damage(point, point.problem)
     return point
 
 
+def choose_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> RecoveryPoint:
+    """Like :func:`select_point`, for a command that uses or keeps the point. ``latest`` passes over empty disks."""
+    return choose_latest(points) if wanted == LATEST else select_point(points, name, wanted)
+
+
 def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> RecoveryPoint:
     """Return the one of the ``points`` of ``name`` whose name is or starts with ``wanted``. Raises UserError."""
+    if wanted == LATEST and (ends := [each for each in points if each.unresolved]):
+        raise UserError(
+            f"latest is ambiguous, because the history of {name} breaks after {ends[-1].point}",
+            fix=f"give a point from pairvol backup list {name}, such as {ends[-1].point} or {points[-1].point}",
+        )
     found = [points[-1]] if wanted == LATEST else [each for each in points if each.point == wanted]
     found = found or [each for each in points if wanted and each.point.startswith(wanted)]
     if len(found) != 1:

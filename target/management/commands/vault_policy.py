@@ -10,7 +10,7 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes, parse_size
 from target.backup.vault import Vault
 from target.configuration.volumes import check_name
-from target.management.commands.recovery_points import describe_point, select_point
+from target.management.commands.recovery_points import choose_point, describe_point, select_point
 from target.management.commands.schedules import explain_no_backup, require_vault
 from target.management.execution.context import Context, handles
 from target.management.setup.vault_settings import Source, VaultSettings
@@ -130,7 +130,7 @@ async def hold_point(context: Context, request: PointNameRequest) -> RecoveryPoi
     """Keep a recovery point of this vault until it is released or deleted."""
     vault = require_vault(context).vault
     async with context.this_site():
-        point = select_point(_list_points(context, request.name), request.name, request.point)
+        point = choose_point(_list_points(context, request.name), request.name, request.point)
         held = _get_policy(vault, point.name).held
         if len(held - {point.id}) >= MAX_HOLDS:
             problem = f"{MAX_HOLDS} points of {point.name} are held, which is the limit"
