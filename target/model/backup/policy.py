@@ -4,7 +4,7 @@ A point stays while the retention keeps it, or while it has a *hold*. The vault'
 vault itself holds manual points and the ends of a history (``target.model.backup.lineage``). A source can cause those
 two, so their number is limited, and an earlier one always has precedence.
 
-Times are compared with that of the newest point, so no hold lapses while no backup arrives.
+Times are compared with those of the two newest points, so no hold lapses while no backup arrives.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,7 +17,7 @@ from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS
 from target.model.backup.lineage import End, find_ends
 from target.model.backup.periods import DAY_SECONDS
 from target.model.backup.protocol import RecoveryPoint
-from target.model.backup.retention import MAX_YOUNG, YOUNG_SLOTS, Reason, Retention, choose_longest
+from target.model.backup.retention import MAX_YOUNG, YOUNG_SLOTS, Reason, Retention, choose_longest, find_confirmed_time
 
 DEFAULT_HOLD_SECONDS = 30 * DAY_SECONDS
 MAX_HOLDS = 64
@@ -138,10 +138,9 @@ class Policy(Stored, frozen=True):
                 resolved[end.position] = Reason(
                     f"held as the last point of an earlier {end.volume}", since + hold_seconds
                 )
+        now = find_confirmed_time([each.created_at for each in points]) if points else 0
         for holds in (manual, unresolved, resolved):
-            in_force = [
-                each for each in holds.items() if each[1].until is None or each[1].until > points[-1].created_at
-            ]
+            in_force = [each for each in holds.items() if each[1].until is None or each[1].until > now]
             yield from in_force[:MAX_HOLDS]
 
 

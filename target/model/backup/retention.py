@@ -73,7 +73,8 @@ class Retention(Stored, frozen=True):
 
     def count_most(self, every_seconds: int) -> int:
         """Return the most items that it keeps if one is added ``every_seconds``."""
-        return self.last + self.min_age_seconds // every_seconds + sum(count for _, count in self._list_periods())
+        young = self.min_age_seconds // every_seconds + 1 if self.min_age_seconds else 0
+        return self.last + young + sum(count for _, count in self._list_periods())
 
     def select(self, times: Sequence[float], every_seconds: int = 0) -> dict[int, Reason]:
         """Return the longest lasting reason for each item to keep, by its index in ``times``.
@@ -88,7 +89,8 @@ class Retention(Stored, frozen=True):
             text = f"one of the last {self.last}" if self.last > 1 else "the newest"
             yield index, Reason(text, times[index] + max(self.last, 1) * every_seconds)
         if age := self.min_age_seconds:
-            young = [index for index in indexes if times[index] > times[-1] - age]
+            now = find_confirmed_time(times)
+            young = [index for index in indexes if times[index] > now - age]
             spread = _list_firsts(times, young, max(1, age // YOUNG_SLOTS))[-2 * YOUNG_SLOTS :]
             for index in (*young[:MAX_YOUNG], *spread):
                 yield index, Reason(f"younger than {format_interval(age)}", times[index] + age)
@@ -117,6 +119,11 @@ class Retention(Stored, frozen=True):
             if not is_covered:
                 return f"one per {format_interval(gap_seconds)} for {format_interval(reach_seconds)}"
         return ""
+
+
+def find_confirmed_time(times: Sequence[float]) -> float:
+    """Return the time that the last two of ``times`` have reached, so that one wrong reading expires nothing."""
+    return min(times[-2:])
 
 
 def _list_firsts(times: Sequence[float], indexes: Iterable[int], length_seconds: int) -> list[int]:

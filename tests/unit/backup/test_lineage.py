@@ -235,10 +235,19 @@ def test_manual_point_is_held_for_a_time_and_a_held_one_until_its_release(histor
     history.send(history.berlin, "x")
     assert history.kept == ["good", "manual", "x"]
     history.now += DAY_SECONDS
-    history.send(history.berlin, "y")
+    history.send(history.berlin, "x", "y")
     assert history.kept == ["good", "y"]
     history.release("good")
     assert history.kept == ["y"]
+
+
+def test_one_wrong_reading_of_the_clock_ends_no_hold(history: History) -> None:
+    history.send(history.berlin, "manual", is_manual=True)
+    history.send(history.berlin, "x")
+    for days, data in ((40, "ahead"), (-40, "y")):
+        history.now += days * DAY_SECONDS
+        history.send(history.berlin, data)
+    assert history.kept == ["manual", "y"]
 
 
 @pytest.mark.parametrize(("announced", "expected"), [(0, 60), (366 * DAY_SECONDS, 60), (10, 10)])

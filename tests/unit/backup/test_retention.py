@@ -97,8 +97,12 @@ def test_plain_number_keeps_the_last_ones() -> None:
 def test_default_keeps_every_five_minute_point_of_a_day() -> None:
     times = range(0, 3 * 86400, 300)
     kept = DEFAULT.select(times, 300)
-    assert kept.keys() >= set(range(len(times) - 288, len(times))) and len(kept) == 288 + 24 + 1
+    assert kept.keys() >= set(range(len(times) - 289, len(times))) and len(kept) == 289 + 24 + 1
     assert kept[len(times) - 20] == ("younger than 1d", times[-20] + 86400)
+
+
+def test_one_time_from_the_future_does_not_end_the_minimum_age() -> None:
+    assert len(parse_retention("all:1d", "--keep").select([1, 2, 3, 40 * 86400])) == 4
 
 
 def test_flood_displaces_nothing_within_the_minimum_age_and_is_limited() -> None:
