@@ -70,7 +70,7 @@ class Policy(Stored, frozen=True):
             if end.generation in self.resolved:
                 resolved[end.generation] = self.resolved[end.generation]
             elif not end.is_unresolved and end.volume in readable[-1].provenance.wwids:  # else it may return
-                resolved[end.generation] = readable[end.position + 1].created_at
+                resolved[end.generation] = _find_hold_start(end, readable)
         return replace(
             self,
             shortest_seconds=self._find_shortest(readable),
@@ -131,7 +131,7 @@ class Policy(Stored, frozen=True):
             if point.provenance.is_manual and point.id not in self.released:
                 manual[position] = Reason("held as a manual point", point.created_at + hold_seconds)
         for end in find_ends(points):
-            since = self.resolved.get(end.generation, points[end.position + 1].created_at)
+            since = self.resolved.get(end.generation, _find_hold_start(end, points))
             if self._is_unresolved(end):
                 unresolved[end.position] = Reason("held as the last point before a break", None)
             elif since and points[end.position].contents.get(end.volume) != "":
@@ -142,6 +142,13 @@ class Policy(Stored, frozen=True):
         for holds in (manual, unresolved, resolved):
             in_force = [each for each in holds.items() if each[1].until is None or each[1].until > now]
             yield from in_force[:MAX_HOLDS]
+
+
+def _find_hold_start(end: End, points: Sequence[RecoveryPoint]) -> float:
+    """Return the Unix time from which the hold counts on a resolved ``end`` that no policy has recorded."""
+    if end.volume in points[-1].provenance.wwids:  # it has just been resolved, possibly long after the break
+        return max(each.created_at for each in points[-2:])
+    return points[end.position + 1].created_at
 
 
 def _list_readable(points: Sequence[RecoveryPoint]) -> list[RecoveryPoint]:

@@ -196,6 +196,19 @@ def test_restore_resolves_a_break_and_holds_the_replaced_data_for_a_time(history
     history.expect_no_break(history.berlin)
 
 
+def test_hold_counts_from_the_restore_and_not_from_the_break(history: History) -> None:
+    history.berlin.wwid = "new"
+    history.send(history.berlin, "first")
+    history.policy = history.policy.with_hold(history.points[-1])
+    history.now += 35 * DAY_SECONDS
+    history.send(history.berlin, "x", "wrong")
+    history.berlin.wwid = RESTORED
+    history.send(history.berlin, "restored")
+    history.now += 29 * DAY_SECONDS
+    history.send(history.berlin, "x", "y")
+    assert history.kept == ["good", "first", "wrong", "y"]
+
+
 def test_rollback_to_restored_data_is_a_break(history: History) -> None:
     history.berlin.wwid = RESTORED
     history.send(history.berlin, "restored")
