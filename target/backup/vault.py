@@ -7,7 +7,7 @@ recovery point, so an interrupted one cannot damage it.
 import logging
 import re
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -342,16 +342,27 @@ class Vault:
         archive = backup.archive
         await archive.load()
         if all(each.id in ids for each in archive.points):
-            self._check_unpinned(archive.points)
+            self.check_unpinned(each.describe() for each in archive.points)
             backup.drop_transfer()
             await archive.delete_all()
         for id in ids:
             await self._delete_point(backup, id)
 
-    def _check_unpinned(self, points: Sequence[StoredPoint]) -> None:
+    def check_unpinned(self, points: Iterable[RecoveryPoint]) -> None:
+        """Raise UserError if a local volume depends on one of ``points``, or may do so because its ID is unreadable."""
+        pins = self.list_pins()
         for point in points:
-            if volume := self.list_pins().get(point.id):
-                raise explain_pin(point.describe(), volume)
+            if volume := pins.get(point.id) if point.volumes else self._find_unmatched(pins):
+                raise UserError(
+                    f"volume {volume} {'reads' if point.volumes else 'may read'} its data from recovery point"
+                    f" {point.point} of {point.name}",
+                    fix=f"first run pairvol volume remove {volume}",
+                )
+
+    def _find_unmatched(self, pins: Mapping[str, str]) -> str | None:
+        """Return a volume of ``pins`` whose point is none of the readable ones."""
+        ids = {each.id for backup in self._backups.values() for each in backup.archive.points if each.manifest}
+        return next((volume for id, volume in pins.items() if id not in ids), None)
 
     async def _delete_point(self, backup: _Backup, id: str) -> None:
         archive = backup.archive
@@ -362,7 +373,7 @@ class Vault:
         sent.update(*(each.roots for each in archive.manifests if each.is_checkpoint))
         if not later or sent.intersection(point.roots).difference(*(each.roots for each in later)):
             await backup.discard_transfer()  # it builds on this point
-        self._check_unpinned([point])
+        self.check_unpinned([point.describe()])
         await archive.delete([point])
         backup.leased_at.pop(id, None)
 
@@ -512,13 +523,6 @@ def _dropped_on_error(backup: _Backup) -> Iterator[None]:
     except VolumeError:
         backup.drop_transfer()
         raise
-
-
-def explain_pin(point: RecoveryPoint, volume: str) -> UserError:
-    return UserError(
-        f"volume {volume} reads its data from recovery point {point.point} of {point.name}",
-        fix=f"first run pairvol volume remove {volume}",
-    )
 
 
 def _explain_missing(request: PointRequest) -> UserError:

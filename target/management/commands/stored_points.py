@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from storage_model.errors import UserError
 from target.backup.copier import Copier
 from target.backup.transfer import verify_points
-from target.backup.vault import Vault, explain_pin
+from target.backup.vault import Vault
 from target.management.commands.recovery_points import describe_point, select_point
 from target.management.commands.schedules import connect, explain_no_backup, require_vault
 from target.management.commands.snapshots import report_while
@@ -76,11 +76,8 @@ async def delete_points(context: Context, request: DeleteRequest) -> DeleteResul
 
 
 def _plan_deletion(vault: Vault, name: str, doomed: list[RecoveryPoint], *, is_all: bool) -> Plan:
-    losses = []
-    for point in doomed:
-        if volume := vault.list_pins().get(point.id):
-            raise explain_pin(point, volume)
-        if vault.is_leased(name, point.id):
-            losses.append(Loss(LossKind.DATA, f"any running restore of {describe_point(point)} fails"))
+    vault.check_unpinned(doomed)
+    leased = [each for each in doomed if vault.is_leased(name, each.id)]
+    losses = [Loss(LossKind.DATA, f"any running restore of {describe_point(each)} fails") for each in leased]
     subject = f"all backed-up data of {name}" if is_all else describe_point(doomed[0])
     return Plan((f"delete {subject}",), (Loss(LossKind.SNAPSHOTS, f"{subject} is lost"), *losses[:1]))

@@ -132,10 +132,10 @@ async def hold_point(context: Context, request: PointNameRequest) -> RecoveryPoi
     async with context.this_site():
         point = choose_point(_list_points(context, request.name), request.name, request.point)
         held = _get_policy(vault, point.name).held
-        if len(held - {point.id}) >= MAX_HOLDS:
+        if point.point not in held and len(held) >= MAX_HOLDS:
             problem = f"{MAX_HOLDS} points of {point.name} are held, which is the limit"
             raise UserError(problem, fix="first run pairvol backup release for one")
-        await context.present(Plan() if point.id in held else Plan((f"hold {describe_point(point)}",)))
+        await context.present(Plan() if point.point in held else Plan((f"hold {describe_point(point)}",)))
         await vault.change_policy(point.name, lambda policy: policy.with_hold(point))
     return vault.describe(point.name, point.id)
 

@@ -43,9 +43,9 @@ class Policy(Stored, frozen=True):
     expected_seconds: Unsigned = 0
     """The interval that the administrator has set instead, or 0."""
     held: frozenset[str] = frozenset()
-    """The IDs of the points that the administrator holds."""
+    """The names of the points that the administrator holds. Unlike an ID, a name needs no readable manifest."""
     released: frozenset[str] = frozenset()
-    """The IDs of the manual points that the administrator has released."""
+    """The names of the manual points that the administrator has released."""
     resolved: dict[str, float] = field(default_factory=dict)
     """The Unix time from which the hold on a resolved end counts, by its generation. The evidence may expire sooner."""
 
@@ -63,7 +63,7 @@ class Policy(Stored, frozen=True):
 
     def update(self, points: Sequence[RecoveryPoint]) -> "Policy":
         """Return the policy with the facts that must outlive some of ``points``, and without obsolete ones."""
-        ids = {each.id for each in points}
+        names = {each.point for each in points}
         readable = _list_readable(points)
         resolved = dict(self.resolved) if len(readable) < len(points) else {}
         for end in find_ends(readable):
@@ -74,13 +74,13 @@ class Policy(Stored, frozen=True):
         return replace(
             self,
             shortest_seconds=self._find_shortest(readable),
-            held=self.held & ids,
-            released=self.released & ids,
+            held=self.held & names,
+            released=self.released & names,
             resolved=resolved,
         )
 
     def with_hold(self, point: RecoveryPoint) -> "Policy":
-        return replace(self, held=self.held | {point.id})
+        return replace(self, held=self.held | {point.point})
 
     def without_holds(self, point: RecoveryPoint, points: Sequence[RecoveryPoint]) -> "Policy":
         """Release all holds on ``point``, which is one of ``points``. That also resolves its ends."""
@@ -88,8 +88,8 @@ class Policy(Stored, frozen=True):
         ended = (each.generation for each in find_ends(readable) if readable[each.position].id == point.id)
         return replace(
             self,
-            held=self.held - {point.id},
-            released=self.released | {point.id} if point.provenance.is_manual else self.released,
+            held=self.held - {point.point},
+            released=self.released | {point.point} if point.provenance.is_manual else self.released,
             resolved=self.resolved | dict.fromkeys(ended, 0.0),
         )
 
@@ -126,9 +126,9 @@ class Policy(Stored, frozen=True):
         unresolved = {}
         resolved = {}
         for position, point in enumerate(points):
-            if point.id in self.held:
+            if point.point in self.held:
                 yield position, Reason("held by the administrator", None)
-            if point.provenance.is_manual and point.id not in self.released:
+            if point.provenance.is_manual and point.point not in self.released:
                 manual[position] = Reason("held as a manual point", point.created_at + hold_seconds)
         for end in find_ends(points):
             since = self.resolved.get(end.generation, _find_hold_start(end, points))

@@ -260,6 +260,24 @@ async def test_pinned_point_is_neither_expired_nor_deleted(history: History) -> 
     assert [each.id for each in await history.list_points()] == [history.points[0].id, history.points[-1].id]
 
 
+async def test_hold_and_pin_outlast_an_unreadable_manifest(history: History) -> None:
+    held = history.points[1]
+    await history.vault.change_policy("v", lambda policy: policy.with_hold(held))
+    history.pins[held.id] = "promoted"
+    for data in history.list_manifests(held):
+        data[-5] ^= 1
+    await history.restart()
+    await history.vault.expire("v")
+    with pytest.raises(UserError, match="volume promoted may read its data from"):
+        await history.vault.delete("v", [(await history.list_points())[1].id])
+    history.pins.clear()
+    for data in history.list_manifests(held):
+        data[-5] ^= 1
+    history.vault.rules = Rules(Retention(last=1))
+    newest = await history.change(4)
+    assert [each.id for each in await history.list_points()] == [held.id, newest.id]
+
+
 async def test_damaged_policy_expires_nothing(history: History) -> None:
     await history.vault.retire("v")
     for suffix in "ab":
