@@ -299,8 +299,9 @@ class Vault:
             )
 
     def find_last_scrub(self, name: str) -> float:
-        """Return the Unix time of the last scrub of ``name``, or else that of its oldest point."""
-        return self._backups[name].archive.scrubbed_at or self._list_points_of(name)[0].created_at
+        """Return the Unix time of the last scrub of ``name``, or else that of its first point."""
+        began_at = (self.get_policy(name) or Policy()).began_at or self._list_points_of(name)[0].created_at
+        return self._backups[name].archive.scrubbed_at or began_at
 
     async def note_scrub(self, name: str) -> None:
         """Note that all points of ``name`` have just been verified."""

@@ -48,6 +48,8 @@ class Policy(Stored, frozen=True):
     """The names of the manual points that the administrator has released."""
     resolved: dict[str, float] = field(default_factory=dict)
     """The Unix time from which the hold on a resolved end counts, by its generation. The evidence may expire sooner."""
+    began_at: float = 0.0
+    """The Unix time of the first point, which may have expired, or 0."""
 
     def find_interval(self, points: Sequence[RecoveryPoint]) -> int:
         """Return the seconds after which a successor to the newest of ``points`` is expected, or 0 if none is."""
@@ -77,6 +79,7 @@ class Policy(Stored, frozen=True):
             held=self.held & names,
             released=self.released & names,
             resolved=resolved,
+            began_at=self.began_at or (points[0].created_at if points else 0.0),
         )
 
     def with_hold(self, point: RecoveryPoint) -> "Policy":

@@ -116,6 +116,14 @@ async def test_scheduled_scrub_finds_damage_after_a_week_and_is_not_repeated_aft
     assert [each.damaged for each in await history.list_points()] == [_REGION_2] * 4
 
 
+async def test_expiry_of_the_first_point_does_not_postpone_the_first_scrub(history: History) -> None:
+    history.vault.rules = Rules(Retention(last=1))
+    await history.vault.expire("v")
+    await until_idle()
+    await history.restart()
+    assert history.vault.find_last_scrub("v") == history.points[0].created_at
+
+
 async def test_confirmed_restore_returns_everything_but_the_damaged_region(history: History) -> None:
     history.rot(fill(0, 2))
     history.files.is_exhausted = True
