@@ -70,6 +70,11 @@ class Archive:
         return [each for each in self.manifests if not each.is_checkpoint]
 
     @property
+    def effective_policy(self) -> Policy:
+        """Its ``policy``, or else a substitute that holds all points, because any of them may have had a hold."""
+        return self.policy or Policy(held=frozenset(each.label for each in self.points))
+
+    @property
     def volume_count(self) -> int:
         """Its share of ``MAX_STORED_VOLUMES``."""
         return sum(len(each.roots) + 1 for each in (*self.manifests, *self._tombstones))
@@ -102,7 +107,7 @@ class Archive:
     # Loading
 
     async def load(self, max_volumes: int = MAX_STORED_VOLUMES) -> None:
-        """Read the manifests that are new or were unreadable, such as one whose write has reported an error."""
+        """Read the records that were unreadable, and new manifests, such as one whose write has reported an error."""
         found: dict[str, set[str]] = {}  # the suffixes of each manifest
         for match in filter(None, map(_FILE_NAME.fullmatch, await self.files.list_names(self._directory))):
             found.setdefault(match[1], set()).add(match[2])
@@ -119,6 +124,8 @@ class Archive:
                 raise MediumFailure(f"the manifests of {self.name} exceed the limit of {MAX_STORED_VOLUMES} volumes")
         if not self._is_loaded:
             await self._load_records(known.values())
+        elif self.policy is None:
+            self.policy = await self._load_record(Policy, _POLICY, list_copies(_POLICY))
         self._is_loaded = True
         last_deleted = max((name for name, suffixes in found.items() if _ALL_DELETED in suffixes), default="")
         deleted = {name for name, suffixes in found.items() if _DELETED in suffixes or name <= last_deleted}

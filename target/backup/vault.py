@@ -80,9 +80,9 @@ class _Backup:
     def list_points(self, rules: Rules) -> list[RecoveryPoint]:
         """Return its points, oldest first, each with the reason why it is kept."""
         points = [each.describe() for each in self.archive.points]
-        policy = self.archive.policy
+        policy = self.archive.effective_policy
         if self._explained[0] != (points, policy, rules):  # health needs them each second
-            self._explained = (points, policy, rules), (policy or Policy()).explain(points, rules)
+            self._explained = (points, policy, rules), policy.explain(points, rules)
         return list(self._explained[1])
 
     def find_point(self, id: str) -> StoredPoint | None:
@@ -217,7 +217,7 @@ class Vault:
 
     def find_interval(self, name: str) -> int:
         """Return the seconds after which a successor to the newest point of ``name`` is expected, or 0."""
-        return (self.get_policy(name) or Policy()).find_interval(self._list_points_of(name))
+        return self.get_policy(name).find_interval(self._list_points_of(name))
 
     def count_stored_volumes(self) -> dict[str, int]:
         """Return each backup's share of ``MAX_STORED_VOLUMES``, by name."""
@@ -282,14 +282,23 @@ class Vault:
 
     # The records of a backup that has points
 
-    def get_policy(self, name: str) -> Policy | None:
-        """Return the policy of ``name``, or None if both of its copies are damaged."""
-        return self._backups[name].archive.policy if name in self._backups else Policy()
+    def get_policy(self, name: str) -> Policy:
+        return self._backups[name].archive.effective_policy if name in self._backups else Policy()
+
+    def list_unreadable_policies(self) -> list[str]:
+        """Return the backups that expire nothing, because both copies of their policy are unreadable."""
+        return [name for name, each in self._backups.items() if each.archive.policy is None and each.archive.points]
 
     async def change_policy(self, name: str, change: Callable[[Policy], Policy]) -> None:
-        """Durably change the policy of ``name``. A damaged one starts from the default."""
+        """Durably change the policy of ``name``. One that is still unreadable is replaced, with all points held."""
         archive = self._backups[name].archive
-        await archive.run(lambda: archive.save_policy(change(archive.policy or Policy())))
+
+        async def save() -> None:
+            if archive.policy is None:
+                await archive.load()
+            await archive.save_policy(change(archive.effective_policy))
+
+        await archive.run(save)
 
     async def retire(self, name: str) -> None:
         """Durably expect no further recovery point of ``name``, until one arrives."""
@@ -300,7 +309,7 @@ class Vault:
 
     def find_last_scrub(self, name: str) -> float:
         """Return the Unix time of the last scrub of ``name``, or else that of its first point."""
-        began_at = (self.get_policy(name) or Policy()).began_at or self._list_points_of(name)[0].created_at
+        began_at = self.get_policy(name).began_at or self._list_points_of(name)[0].created_at
         return self._backups[name].archive.scrubbed_at or began_at
 
     async def note_scrub(self, name: str) -> None:

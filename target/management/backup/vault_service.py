@@ -79,7 +79,7 @@ class VaultService:
         for name, points in self.vault.list_points().items():
             if found := [each for each in points if each.problem]:
                 damaged.append(DamagedBackup(name, tuple(each.point for each in found), found[-1].problem))
-        return VaultFacts(tuple(damaged))
+        return VaultFacts(tuple(damaged), tuple(self.vault.list_unreadable_policies()))
 
     async def change(self, settings: VaultSettings) -> None:
         """Store and apply new rules or sources."""

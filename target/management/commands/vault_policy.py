@@ -15,7 +15,7 @@ from target.management.commands.schedules import explain_no_backup, require_vaul
 from target.management.execution.context import Context, handles
 from target.management.setup.vault_settings import Source, VaultSettings
 from target.model.backup.periods import format_interval, parse_interval
-from target.model.backup.policy import MAX_HOLDS, Policy, Rules
+from target.model.backup.policy import MAX_HOLDS, Rules
 from target.model.backup.protocol import RecoveryPoint
 from target.model.backup.retention import parse_retention
 from target.model.management.backup import (
@@ -75,7 +75,7 @@ def _plan_rules(vault: Vault, new: Rules) -> Plan:
 
 def _list_losses(vault: Vault, new: Rules) -> Iterator[str]:
     for name, points in vault.list_points().items():
-        explained = zip(points, _get_policy(vault, name).explain(points, new), strict=True)
+        explained = zip(points, vault.get_policy(name).explain(points, new), strict=True)
         if count := sum(bool(before.kept) and not after.kept for before, after in explained):
             yield f"{name} loses {count} of its {len(points)} recovery points"
         every_seconds = max(points[-1].every_seconds, 1)
@@ -114,8 +114,10 @@ def _change_source(request: VaultRequest, settings: VaultSettings) -> tuple[Sour
     return source, plan
 
 
-def _get_policy(vault: Vault, name: str) -> Policy:
-    return vault.get_policy(name) or Policy()
+def _plan_record(vault: Vault, name: str) -> Plan:
+    """Return the side effect that any change has on an unreadable policy."""
+    action = f"replace the unreadable policy of {name}, and hold all of its recovery points"
+    return Plan((action,) if name in vault.list_unreadable_policies() else ())
 
 
 def _list_points(context: Context, name: str) -> list[RecoveryPoint]:
@@ -131,11 +133,12 @@ async def hold_point(context: Context, request: PointNameRequest) -> RecoveryPoi
     vault = require_vault(context).vault
     async with context.this_site():
         point = choose_point(_list_points(context, request.name), request.name, request.point)
-        held = _get_policy(vault, point.name).held
+        held = vault.get_policy(point.name).held
         if point.point not in held and len(held) >= MAX_HOLDS:
             problem = f"{MAX_HOLDS} points of {point.name} are held, which is the limit"
             raise UserError(problem, fix="first run pairvol backup release for one")
-        await context.present(Plan() if point.point in held else Plan((f"hold {describe_point(point)}",)))
+        plan = Plan() if point.point in held else Plan((f"hold {describe_point(point)}",))
+        await context.present(_plan_record(vault, point.name) + plan)
         await vault.change_policy(point.name, lambda policy: policy.with_hold(point))
     return vault.describe(point.name, point.id)
 
@@ -147,11 +150,12 @@ async def release_point(context: Context, request: PointNameRequest) -> Recovery
     async with context.this_site():
         points = _list_points(context, request.name)
         point = select_point(points, request.name, request.point)
-        policy = _get_policy(vault, point.name)
+        policy = vault.get_policy(point.name)
         is_held = policy.without_holds(point, points) != policy
         effect = "may expire, and latest no longer considers it" if point.unresolved else "may expire"
         loss = Loss(LossKind.SNAPSHOTS, f"{describe_point(point)} {effect}")
-        await context.present(Plan((f"release {describe_point(point)}",), (loss,)) if is_held else Plan())
+        plan = Plan((f"release {describe_point(point)}",), (loss,)) if is_held else Plan()
+        await context.present(_plan_record(vault, point.name) + plan)
         await vault.change_policy(point.name, lambda policy: policy.without_holds(point, points))
     context.scheduler.update()
     return vault.describe(point.name, point.id)
@@ -169,7 +173,8 @@ async def expect_backups(context: Context, request: ExpectRequest) -> ScheduleRe
         if seconds > (old_seconds := vault.find_interval(name)) > 0:
             text = f"{context.site} no longer warns if {name} misses its interval of {format_interval(old_seconds)}"
             plan += Plan(losses=(Loss(LossKind.REDUNDANCY, text),))
-        await context.present(Plan() if _get_policy(vault, name).expected_seconds == seconds else plan)
+        is_unchanged = vault.get_policy(name).expected_seconds == seconds
+        await context.present(_plan_record(vault, name) + (Plan() if is_unchanged else plan))
         await vault.change_policy(name, lambda policy: replace(policy, expected_seconds=seconds, retired_after=""))
     statuses = (each for each in context.scheduler.update() if (each.kind, each.name) == (ScheduleKind.VAULT, name))
     return ScheduleResult(name, next(statuses, None))

@@ -289,6 +289,8 @@ class DamagedBackup(Message, frozen=True):
 
 class VaultFacts(Message, frozen=True):
     damaged: tuple[DamagedBackup, ...] = ()
+    unreadable_policies: tuple[str, ...] = ()
+    """The backups whose record of holds is unreadable."""
 
 
 def name_volume(name: str) -> str:

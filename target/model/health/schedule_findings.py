@@ -60,6 +60,11 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
             condition = f"If it stays damaged, and you do not need its other data, run at {facts.name}"
             deletions = (Fix(condition, f"pairvol backup delete {damage.name} {each}") for each in damage.points[-1:])
             yield replace(finding, site=facts.name, fixes=(*finding.fixes, *deletions))
+        for name in facts.vault.unreadable_policies if facts.vault else ():
+            text = f"{facts.name} cannot read the record of its holds"
+            detail = "none of its recovery points expires, and each transfer reads the record again"
+            fix = Fix("To replace it with one that holds all existing points", f"pairvol backup hold {name} latest")
+            yield Finding(Kind.BACKUP_DAMAGED, name, text, detail, site=facts.name, fixes=(fix,))
 
 
 def _report_damage(vault: str, damage: DamagedBackup) -> Finding:

@@ -293,7 +293,20 @@ async def test_damaged_policy_expires_nothing(history: History) -> None:
     await history.restart()
     history.vault.rules = Rules(Retention(last=1))
     await history.vault.expire("v")
-    assert len(await history.list_points()) == len(_CHANGES)
+    assert len(await history.list_points()) == len(_CHANGES) and history.vault.list_unreadable_policies() == ["v"]
+    await history.vault.retire("v")
+    await history.vault.expire("v")
+    assert len(await history.list_points()) == len(_CHANGES) and not history.vault.list_unreadable_policies()
+
+
+async def test_transfer_reads_an_unreadable_policy_again(history: History) -> None:
+    history.files.contents["v/policy.a"][-3] ^= 1
+    history.files.contents["v/policy.b"][-3] ^= 1
+    await history.restart()
+    history.files.contents["v/policy.b"][-3] ^= 1
+    history.vault.rules = Rules(Retention(last=1))
+    await history.change(4)
+    assert len(await history.list_points()) == 1
 
 
 async def test_transfer_resumes_from_its_checkpoint_after_a_power_loss(history: History) -> None:

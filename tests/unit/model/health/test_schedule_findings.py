@@ -67,5 +67,11 @@ def test_full_vault_threatens_transfers_and_not_its_points() -> None:
     assert not finding.fixes
 
 
+def test_vault_reports_an_unreadable_policy() -> None:
+    facts = SiteFacts("oslo", "3", vault=VaultFacts(unreadable_policies=("shop",)))
+    (finding,) = evaluate_health(facts, None, {}, 0).findings
+    assert (finding.kind, finding.fixes[0].command) == (Kind.BACKUP_DAMAGED, "pairvol backup hold shop latest")
+
+
 def test_masked_initiator_sees_no_schedule() -> None:
     assert not SiteFacts("berlin", "1", schedules=(BACKUP,)).restrict_to([]).schedules
