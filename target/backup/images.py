@@ -13,6 +13,7 @@ from storage_model.volume import Buffer, Extent, MediumFailure
 from target.model.backup.protocol import (
     BATCH_REGIONS,
     HASH,
+    MAX_UNREADABLE_REGIONS,
     READ,
     SCAN,
     WRITE,
@@ -28,8 +29,6 @@ from target.snapshots.snapshot_volume import SnapshotVolume
 from target.snapshots.write_back import read_with_zeros
 from target.volumes.scattered_reads import read_ranges
 
-MAX_UNREADABLE_REGIONS = 1024
-"""The most regions (64 MiB) of a volume that a backup lists as missing."""
 _MIN_DATA_REGIONS = 16
 """The regions that a scan skips once it has found data, which limits its time on a fragmented file."""
 _HASHED_PER_TURN = 8

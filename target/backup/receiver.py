@@ -16,7 +16,7 @@ from target.backup.archive import Archive
 from target.backup.packs import HOLE, LOST, MISSING, OpenPack, Reference, Slot
 from target.backup.stored_point import StoredPoint, choose_label
 from target.backup.stored_volume import StoredVolume, list_marked
-from target.model.backup.protocol import Base, BeginRequest
+from target.model.backup.protocol import MAX_UNREADABLE_REGIONS, Base, BeginRequest
 from target.model.backup.records import Manifest
 from target.snapshots.side_file import count_regions
 
@@ -107,10 +107,14 @@ class Receiver:
 
     async def mark_missing(self, volume: str, regions: Sequence[int]) -> None:
         """Keep earlier data out of ``regions``, which the source cannot read. The next transfer asks for them again."""
+        missing = self._missing[volume]
+        if len(missing) + sum(each not in missing for each in regions) > MAX_UNREADABLE_REGIONS:
+            problem = f"volume {volume} has over {MAX_UNREADABLE_REGIONS} unreadable regions, which is the limit"
+            raise UserError(problem, fix="replace its disk")
         if any(self._changes[volume].get(each, HOLE) != HOLE for each in regions):
             await self.checkpoint()  # so that a manifest owns the data that is overwritten
         self._changes[volume] |= dict.fromkeys(regions, MISSING)
-        self._missing[volume].set_each(regions)
+        missing.set_each(regions)
         if sum(map(len, self._changes.values())) >= CHECKPOINT_REGIONS:
             await self.checkpoint()
 

@@ -37,7 +37,7 @@ class SourceAccess:
         if isinstance(named, BeginRequest):
             await self._admit_transfer(named)
         elif isinstance(named, WriteRequest):
-            self._admit_data(len(named.data or b""))
+            self._admit_data(named.needed_bytes)
         result: Any = await self._vault.call(spec, named)
         if isinstance(result, Inventory):
             points = tuple(self._rename(each) for each in result.points if self._owns(each.name))

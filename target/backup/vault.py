@@ -498,10 +498,10 @@ class Vault:
         digests = await self._files.compute(partial(hash_regions, pieces)) if data else [ZEROS] * len(pieces)
 
         async def write(transfer: Receiver) -> Done:
+            await self._files.check_space(request.needed_bytes)
             if request.is_missing:
                 await transfer.mark_missing(request.volume, request.regions)
                 return Done()
-            await self._files.check_space(len(data))
             await transfer.write(
                 request.volume, dict(zip(request.regions, zip(pieces, digests, strict=True), strict=True))
             )

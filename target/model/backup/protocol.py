@@ -9,6 +9,7 @@ from typing import Annotated, Protocol, TypeAlias
 from msgspec import Meta, field
 
 from storage_model.formats import Message, Unsigned
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.model.management.catalog import Mode, Reads
 from target.model.management.command import CommandSpec, Request, RequestT, ResultT
 
@@ -16,6 +17,8 @@ BATCH_REGIONS = 32
 """The most regions (2 MiB) that one request reads, writes or hashes."""
 MAX_SCAN_REGIONS = 1 << 18
 """The most regions (16 GiB) that one request searches for holes."""
+MAX_UNREADABLE_REGIONS = 1024
+"""The most regions (64 MiB) of a volume that a backup lists as missing."""
 MAX_VOLUME_BYTES = 1 << 46
 MAX_LACKING = 32
 """The most volumes that a point names as missing."""
@@ -205,6 +208,11 @@ class WriteRequest(RegionsRequest, frozen=True):
     """The data of all ``regions``, or None for zeros."""
     is_missing: bool = False
     """True if the source cannot read ``regions``. They become damage of the point, and ``data`` is ignored."""
+
+    @property
+    def needed_bytes(self) -> int:
+        """The space that it may take at the vault. A missing region counts as data, because it needs tree nodes."""
+        return len(self.regions) * REGION_BYTES if self.is_missing else len(self.data or b"")
 
 
 class Done(Message, frozen=True):

@@ -9,7 +9,19 @@ from target.backup.copier import Copier
 from target.backup.source_access import SourceAccess
 from target.backup.transfer import Upload
 from target.model.backup.policy import Rules
-from target.model.backup.protocol import LIST, READ, ListRequest, RecoveryPoint, RegionsRequest
+from target.model.backup.protocol import (
+    BEGIN,
+    LIST,
+    MAX_UNREADABLE_REGIONS,
+    READ,
+    WRITE,
+    BeginRequest,
+    ListRequest,
+    RecoveryPoint,
+    RegionsRequest,
+    VolumeShape,
+    WriteRequest,
+)
 from target.model.backup.retention import Retention
 from target.model.management.backup import FIRST_SOURCE
 from tests.support.snapshot_storage import block
@@ -61,3 +73,21 @@ async def test_source_leaves_backups_for_the_others(bench: VaultBench, monkeypat
     with pytest.raises(UserError, match="too few for the others"):
         await send(bench, acme, 1, "c")
     await send(bench, other, 1)
+
+
+@pytest.mark.parametrize(
+    ("quota_bytes", "is_full", "problem"),
+    [(1 << 20, False, "used its quota"), (0, True, "no space"), (0, False, "unreadable regions")],
+)
+async def test_missing_regions_are_limited(bench: VaultBench, quota_bytes: int, is_full: bool, problem: str) -> None:
+    acme = SourceAccess(bench.vault, "acme")
+    acme.quota_bytes = quota_bytes
+    begun = await acme.call(BEGIN, BeginRequest("v", "berlin", 60, (VolumeShape("v", 1 << 30, 512),), {}))
+    bench.files.is_full = is_full
+
+    async def send_too_many() -> None:
+        for first in range(0, MAX_UNREADABLE_REGIONS + 1, 32):
+            await acme.call(WRITE, WriteRequest("v", begun.id, "v", list(range(first, first + 32)), None, True))
+
+    with pytest.raises(UserError, match=problem):
+        await send_too_many()
