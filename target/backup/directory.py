@@ -6,7 +6,7 @@ Its content is untrusted: a symbolic link or another special file counts as dama
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby, islice
@@ -55,7 +55,7 @@ class VaultDirectory:
         await self._change(path, partial(_write, self.path / path, pieces))
 
     async def replace(self, path: str, data: bytes) -> None:
-        await self._change(path, partial(_replace, self.path / path, data))
+        await self._change(path, partial(_replace, self.path / path, [(0, data)], len(data)))
 
     async def rename(self, path: str, new_path: str) -> None:
         await self._change(path, partial(os.rename, self.path / path, self.path / new_path))
@@ -157,13 +157,22 @@ def _write(path: Path, pieces: Sequence[tuple[int, Buffer]]) -> None:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def _replace(path: Path, data: bytes) -> None:
-    temporary = path.with_name(TEMPORARY + path.suffix)  # the next one replaces what a crash has left
-    temporary.unlink(missing_ok=True)
-    with _open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
-        _write_all(descriptor, data, 0)
-        os.fsync(descriptor)
-    temporary.replace(path)
+def _locate_temporary(path: Path) -> Path:
+    return path.with_name(TEMPORARY + path.suffix)
+
+
+def _replace(path: Path, pieces: Iterable[tuple[int, bytes]], size_bytes: int) -> None:
+    temporary = _locate_temporary(path)
+    temporary.unlink(missing_ok=True)  # a crash may have left it
+    try:
+        with _open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as descriptor:
+            for offset, data in pieces:
+                _write_all(descriptor, data, offset)
+            os.ftruncate(descriptor, size_bytes)
+            os.fsync(descriptor)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 def _remove(paths: Sequence[Path]) -> None:
@@ -187,22 +196,47 @@ def _free(path: Path, ranges: Sequence[tuple[int, int]]) -> None:
     with _ignoring_damage(), _open(path, os.O_RDWR) as descriptor:
         status = os.fstat(descriptor)
         if status.st_nlink > 1:  # another link is a copy of the vault, as from cp -l, which must keep its data
+            _unshare(path, descriptor, _list_gaps(ranges, status.st_size), status.st_size)
             return
+        _locate_temporary(path).unlink(missing_ok=True)
         for offset, length in ranges:
             end = min(offset + length, status.st_size)
             if offset < end and not punch_hole(descriptor, offset, end - offset):
                 for at in range(offset, end, _CHUNK_BYTES):
                     _write_all(descriptor, bytes(min(_CHUNK_BYTES, end - at)), at)
         os.fsync(descriptor)
-        if _has_only_zeros(descriptor, status.st_size):
+        if not any(_read_data(descriptor, [(0, status.st_size)])):
             path.unlink()
             sync_parent_directory(path)
 
 
-def _has_only_zeros(descriptor: int, size_bytes: int) -> bool:
-    extents = FileExtents(descriptor, PAGE_BYTES).find_allocated([(0, size_bytes)])
-    offsets = (at for start, end in extents for at in range(start, end, _CHUNK_BYTES))
-    return all(bytes(_CHUNK_BYTES).startswith(os.pread(descriptor, _CHUNK_BYTES, at)) for at in offsets)
+def _unshare(path: Path, descriptor: int, kept: Sequence[tuple[int, int]], size_bytes: int) -> None:
+    """Replace the link ``path`` with a file that has only the (start, end) ranges ``kept``, or remove it."""
+    if any(_read_data(descriptor, kept)):
+        _replace(path, _read_data(descriptor, kept), size_bytes)
+    else:
+        path.unlink()
+    sync_parent_directory(path)
+
+
+def _list_gaps(ranges: Sequence[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
+    """Return the (start, end) ranges of a file that are outside the (offset, length) ``ranges``."""
+    gaps = []
+    start = 0
+    for offset, length in sorted([*ranges, (size_bytes, 0)]):
+        if start < offset <= size_bytes:
+            gaps.append((start, offset))
+        start = max(start, offset + length)
+    return gaps
+
+
+def _read_data(descriptor: int, extents: Sequence[tuple[int, int]]) -> Iterator[tuple[int, bytes]]:
+    """Yield the pieces of the (start, end) ``extents`` that are not zeros, each with its offset."""
+    for start, end in FileExtents(descriptor, PAGE_BYTES).find_allocated(extents):
+        for at in range(start, end, _CHUNK_BYTES):
+            data = os.pread(descriptor, min(_CHUNK_BYTES, end - at), at)
+            if not bytes(_CHUNK_BYTES).startswith(data):
+                yield at, data
 
 
 def _measure(path: Path) -> int:

@@ -35,11 +35,16 @@ async def test_file_is_removed_when_its_last_slot_is_freed(files: VaultDirectory
     assert not await files.list_names("v")
 
 
-async def test_copy_with_hard_links_keeps_freed_data(files: VaultDirectory, tmp_path: Path) -> None:
+async def test_copy_with_hard_links_keeps_the_data_that_the_vault_frees(files: VaultDirectory, tmp_path: Path) -> None:
     await files.write("pack", [(0, _DATA)])
     os.link(tmp_path / "pack", tmp_path / "copy")
-    await files.free("pack", [(0, len(_DATA))])
-    assert await files.read([("copy", 0, len(_DATA))]) == [_DATA]
+    await files.free("pack", [(0, REGION_BYTES)])
+    rest = bytes(REGION_BYTES) + _DATA[REGION_BYTES:]
+    assert await files.read([("pack", 0, len(_DATA))]) == [rest]
+    os.link(tmp_path / "pack", tmp_path / "later")
+    await files.free("pack", [(REGION_BYTES, REGION_BYTES)])
+    assert await files.read([("copy", 0, len(_DATA)), ("later", 0, len(_DATA))]) == [_DATA, rest]
+    assert sorted(await files.list_names("")) == ["copy", "later"]
 
 
 async def test_special_files_read_as_damage_and_are_not_written(files: VaultDirectory, tmp_path: Path) -> None:
