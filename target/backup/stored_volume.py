@@ -72,16 +72,16 @@ class StoredVolume:
 
     # Verification
 
-    async def verify(self, first: int, verified: Sequence[Reference]) -> int:
+    async def verify(self, first: int, verified: "StoredVolume | None") -> int:
         """Read some regions and nodes from ``first`` on, and return the next region.
 
-        This omits the data that is shared with the trees ``verified``, and restores the second copy of metadata.
+        This omits the data that is shared with ``verified``, and restores the second copy of metadata.
         """
         regions = self.point.regions[self.volume][first:]
         count = 0
         if not first:
             await self.archive.run(partial(self._try, partial(self.archive.repair_manifest, self.point)))
-        async for visit in self.archive.trees.walk(self.root, regions, verified):
+        async for visit in self.archive.trees.walk(self.root, regions, [verified.root] if verified else []):
             if count >= VERIFIED_TOGETHER and visit.height == 1:
                 regions = range(regions.start, visit.regions.start)
                 break
@@ -89,7 +89,9 @@ class StoredVolume:
             await self._verify_node(visit)
             await self._verify_data(visit.data)
         if self.lost.next_dirty(regions.start, regions.stop) is not None:
-            await self.archive.run(partial(self._clear_holes, regions))
+            await self.archive.run(partial(self._clear_unread, regions, None))
+            if verified is not None:
+                await self.archive.run(partial(self._clear_unread, verified._clip(regions), verified))
         return regions.stop
 
     async def _verify_node(self, visit: Visit) -> None:
@@ -118,14 +120,20 @@ class StoredVolume:
             if references:
                 await self.archive.run(partial(self._record, references, 0, is_lost=is_lost))
 
-    async def _clear_holes(self, regions: range) -> None:
-        """Clear the marks that a lost node has left on holes, if that node is readable again. Needs the lock."""
-        holes = DirtyBitmap(self.lost.size_bytes)
-        self.lost.copy().move_range(regions, holes)
-        for run in list_marked(holes):
-            for data in await self.archive.trees.list_data(self.root, run):
-                holes.clear_range(data)
-        if any([self.point.mark(self.volume, run, is_lost=False) for run in list_marked(holes)]):  # noqa: C419 - all
+    async def _clear_unread(self, regions: range, verified: "StoredVolume | None") -> None:
+        """Clear the marks that a lost node has left, if that node is readable again. Needs the lock.
+
+        This concerns the regions that a verification does not read: holes, and intact ones that ``verified`` shares.
+        """
+        intact = DirtyBitmap(self.lost.size_bytes)
+        if regions:
+            self.lost.copy().move_range(regions, intact)
+        if verified is not None:
+            intact.subtract(verified.lost)
+        for run in list_marked(intact):
+            for data in await self.archive.trees.list_data(self.root, run, [verified.root] if verified else []):
+                intact.clear_range(data)
+        if any([self.point.mark(self.volume, run, is_lost=False) for run in list_marked(intact)]):  # noqa: C419 - all
             await self._try(self.archive.save_damage)
 
     # Damage

@@ -277,8 +277,8 @@ class Vault:
     async def _verify(self, request: VerifyRequest) -> int:
         volume = self._open(request)
         verified = self._backups[request.name].find_point(request.verified)
-        roots = [verified.roots[request.volume]] if verified and request.volume in verified.roots else []
-        return await volume.verify(request.first, roots)
+        other = replace(volume, point=verified) if verified and request.volume in verified.roots else None
+        return await volume.verify(request.first, other)
 
     # The records of a backup that has points
 

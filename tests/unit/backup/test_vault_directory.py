@@ -204,11 +204,12 @@ async def test_loss_of_any_pack_is_listed_exactly_and_the_next_point_is_intact()
         assert await history.restore(point) == history.data[point.id]
 
 
-async def test_damage_is_cleared_when_the_files_are_put_back(history: History) -> None:
+@pytest.mark.parametrize("is_only_newest", [False, True])
+async def test_damage_is_cleared_when_the_files_are_put_back(history: History, is_only_newest: bool) -> None:
     packs = {path: bytes(data) for path, data in history.files.contents.items() if "/packs/" in path}
-    await history.files.remove(list(packs))
+    await history.files.remove(sorted(packs)[-2:] if is_only_newest else list(packs))
     await history.restart()
-    assert all(each.problem for each in await history.verify())
+    assert [bool(each.problem) for each in await history.verify()] == [not is_only_newest] * 3 + [True]
     for path, data in packs.items():
         await history.files.replace(path, data)
     await history.check_exact()
