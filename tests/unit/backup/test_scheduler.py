@@ -28,6 +28,7 @@ def make_array(source: Bench) -> MagicMock:
     volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, check_responds=AsyncMock())
     volume.configure_mock(name="v", shared_name="v", wwid="w", has_foreign_writes=False)
     volume.unit = MagicMock(volume=source.volume, is_restoring=False, offline=None)
+    volume.backend.gateway = None
     volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamp=AsyncMock())
     volumes.__getitem__.return_value = volumes.get.return_value = volume
     volumes.eviction.evicted = {}
