@@ -43,7 +43,7 @@ MUTANTS = [
     Mutant(
         "restore-keeps-the-wwid",
         "target/management/commands/restore.py",
-        "check_hosts, keeps_wwids=request.keep_wwid",
+        "check_hosts, keeps_wwids=keeps_wwids",
         "check_hosts, keeps_wwids=True",
         "snapshot-restore-newest/host-disconnected/active_active/berlin",
     ),
