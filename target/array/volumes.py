@@ -634,12 +634,12 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         running = self[name].unit.operation if name in self else None
         return running is not None and running.operation.is_sanitize
 
-    async def _free_snapshot_space(self, volume: str) -> bool:
+    async def _free_snapshot_space(self, volume: str, missing_bytes: int) -> bool:
         """Free space for a copy to a side file of ``volume``. Return False if only invalidation is left."""
         with suppress(VolumeError):
             if await self.exports.discard_overlays(volume):
                 return True
-        return await self.eviction.free_space(volume)
+        return await self.eviction.free_space(volume, missing_bytes)
 
     def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
         """Free the space of the temporary snapshots on a full file system. Blocks, in the failed write's thread.

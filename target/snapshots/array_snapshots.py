@@ -71,7 +71,7 @@ class ArraySnapshots:
         *,
         on_changed: Callable[[], None] = lambda: None,
         is_sanitizing: Callable[[str], bool] = lambda volume: False,
-        free_space: Callable[[str], Awaitable[bool]] | None = None,
+        free_space: Callable[[str, int], Awaitable[bool]] | None = None,
     ) -> None:
         self._catalog = catalog
         self._clock = clock

@@ -104,9 +104,9 @@ class SnapshotChain:
     """The ``VolumeSnapshots`` of the volume ``base``, which documents most of the methods.
 
     Every other writer of ``base`` must call :meth:`preserve` first, unless :meth:`is_preserved` is True.
-    ``free_space`` is awaited if a copy lacks space. If it returns False, the oldest snapshot is invalidated. In both
-    cases the copy is then repeated. ``on_low_space`` is called with the number of a TRANSFER snapshot whose copies
-    approach the reserve. ``record_lost`` durably notes that the snapshots with some numbers have lost a region.
+    ``free_space`` is awaited with the bytes that a copy lacks. If it returns False, the oldest snapshot is invalidated.
+    In both cases the copy is then repeated. ``on_low_space`` is called with the number of a TRANSFER snapshot whose
+    copies approach the reserve. ``record_lost`` durably notes that the snapshots with some numbers have lost a region.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class SnapshotChain:
         name: str,
         base: Volume,
         store: SideFileStore,
-        free_space: Callable[[], Awaitable[bool]] | None = None,
+        free_space: Callable[[int], Awaitable[bool]] | None = None,
         on_low_space: Callable[[int], None] = lambda number: None,
         record_lost: Callable[[list[int], int], Awaitable[None]] | None = None,
     ) -> None:
@@ -204,7 +204,7 @@ class SnapshotChain:
             async with self._space_lock:
                 if rounds != self._space_rounds:
                     return
-                has_freed = self._free_space is not None and await self._free_space()
+                has_freed = self._free_space is not None and await self._free_space(error.missing_bytes)
                 if not has_freed and self._files and not self._is_closed:
                     self._drop(self._files[0], f"no space for its side file: {error}")
                 self._space_rounds += 1

@@ -2,6 +2,7 @@
 
 import logging
 from asyncio import Task, create_task, wait
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
 from storage_model.errors import UserError
@@ -30,11 +31,12 @@ class Eviction:
         self.evicted: dict[str, SnapshotRecord] = {}
         """The snapshot that was evicted last, by scope. The scheduler takes the entries."""
 
-    async def free_space(self, volume: str) -> bool:
-        """Free space for the side files of ``volume``. Return False if that is impossible, or takes too long."""
+    async def free_space(self, volume: str, missing_bytes: int) -> bool:
+        """Free some space for the side files of ``volume``. Return False if that is futile, or takes too long."""
         running = (task for task, (other, _) in self._running.items() if self._shares_space(volume, other))
         if (task := next(running, None)) is None:
-            if (oldest := min(self._list_candidates(volume), key=lambda each: each.number, default=None)) is None:
+            useful = self._list_useful(volume, missing_bytes)
+            if (oldest := min(useful, key=lambda each: each.number, default=None)) is None:
                 return False
             task = create_task(self._evict(oldest))
             self._running[task] = volume, self._clock()
@@ -44,6 +46,18 @@ class Eviction:
         if task.done():
             return not task.cancelled() and task.result()
         return self._clock() < started_at + MAX_WAIT_SECONDS
+
+    def _list_useful(self, volume: str, missing_bytes: int) -> list[SnapshotRecord]:
+        """Return the candidates whose deletion may free ``missing_bytes``, or else ends the copies of ``volume``."""
+        candidates = list(self._list_candidates(volume))
+        used_bytes: Counter[str] = Counter()  # by volume, because an empty snapshot takes over the data of newer ones
+        for each in candidates:
+            used_bytes[each.volume] += self._snapshots.get_used_bytes(each)
+        if used_bytes.total() >= missing_bytes:
+            return [each for each in candidates if used_bytes[each.volume]]
+        own = [each for each in self._snapshots.list_records(volume=volume) if each.is_usable]
+        lasting = [each for each in own if not each.kind.is_temporary]
+        return lasting if all(each in candidates for each in lasting) else []
 
     def _list_candidates(self, volume: str) -> Iterator[SnapshotRecord]:
         for snapshots in self._snapshots.list_snapshots(SnapshotKind.SCHEDULED).values():

@@ -1,6 +1,9 @@
 """The order in which snapshots are given up if their file system is full."""
 
 import asyncio
+from unittest.mock import patch
+
+import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotKind
@@ -24,7 +27,7 @@ class SmallDisk(Bench):
         clock = asyncio.get_running_loop().time
         self.store.check_space = check_space  # type: ignore[method-assign]
         self.snapshots = ArraySnapshots(
-            self.catalog, clock, asyncio.sleep, free_space=lambda volume: self.eviction.free_space(volume)
+            self.catalog, clock, asyncio.sleep, free_space=lambda *need: self.eviction.free_space(*need)
         )
         self.eviction: Eviction = Eviction(self.snapshots, clock, lambda volume, other: True)
         self.volume = await self.snapshots.attach("v", self.disk, self.store)
@@ -49,6 +52,20 @@ async def test_older_manual_snapshot_outlives_the_scheduled_ones() -> None:
     await (bench := SmallDisk()).start_with(capacity=12)
     kinds = SnapshotKind.USER, *5 * [SnapshotKind.SCHEDULED]
     assert await bench.run_periods(*kinds) == {1: {block(9)}, 5: {block(4)}, 6: {block(5)}}
+
+
+@pytest.mark.parametrize(("idle_regions", "missing_bytes"), [(0, 1), (1, 1 << 30)])
+async def test_other_volume_keeps_snapshots_that_cannot_free_enough(idle_regions: int, missing_bytes: int) -> None:
+    await (bench := SmallDisk()).start_with(capacity=12)
+    idle = await bench.snapshots.attach("idle", (other := Bench()).disk, other.store)
+    await idle.write(0, block(9))
+    kept = await bench.snapshots.create(["idle"], "idle", "old", SnapshotKind.SCHEDULED)
+    for region in range(idle_regions):
+        await idle.write(region * REGION_BYTES, block(1))
+    await bench.snapshots.create(["v"], "v", "new", SnapshotKind.SCHEDULED)
+    with patch.object(bench.store, "check_space", side_effect=SpaceExhausted("full", missing_bytes=missing_bytes)):
+        await bench.volume.write(0, block(1))
+    assert [each.number for each in bench.snapshots.list_records()] == [kept]
 
 
 async def test_without_scheduled_snapshots_only_the_oldest_becomes_invalid() -> None:
