@@ -113,6 +113,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             on_changed=lambda: self.exports.update(),
             is_sanitizing=self._is_sanitizing,
             free_space=self._free_snapshot_space,
+            is_overwritten=lambda volume: volume in storage.point_restores.by_volume,
         )
         self.point_restores = storage.point_restores
         self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)

@@ -57,7 +57,8 @@ class ArraySnapshots:
 
     ``on_changed`` is called after a record has changed, or a volume has been detached. ``is_sanitizing`` returns True
     for the name of a volume whose SANITIZE is running or has failed. ``free_space`` is awaited with the name of a
-    volume whose oldest snapshot is about to become invalid for lack of space, and returns True to prevent that.
+    volume whose oldest snapshot is about to become invalid and the bytes that it lacks, and returns True to prevent
+    that. ``is_overwritten`` returns True for the name of a volume that is being restored to a recovery point.
 
     A snapshot of a group has one record per volume, and is identified by their common number. The operations raise
     ``UserError`` for an invalid request, and ``VolumeError`` if the storage fails.
@@ -72,6 +73,7 @@ class ArraySnapshots:
         on_changed: Callable[[], None] = lambda: None,
         is_sanitizing: Callable[[str], bool] = lambda volume: False,
         free_space: Callable[[str, int], Awaitable[bool]] | None = None,
+        is_overwritten: Callable[[str], bool] = lambda volume: False,
     ) -> None:
         self._catalog = catalog
         self._clock = clock
@@ -92,6 +94,7 @@ class ArraySnapshots:
         self._on_changed = on_changed
         self._is_sanitizing = is_sanitizing
         self._free_space = free_space
+        self._is_overwritten = is_overwritten
         self.on_invalidated: dict[str, Callable[[], None]] = {}
         """The function to call after snapshots of a volume have become INVALID or lost a region, by volume name."""
 
@@ -166,8 +169,9 @@ class ArraySnapshots:
         """
         await self._stop_deletions(name)
         free_space = self._free_space and partial(self._free_space, name)
+        is_overwritten = partial(self._is_overwritten, name)
         chain = native or SnapshotChain(
-            name, backing, store, free_space, self._abort_transfer, partial(self._mark_lost, name)
+            name, backing, store, free_space, self._abort_transfer, partial(self._mark_lost, name), is_overwritten
         )
         (self._verified.add if is_verified or native else self._verified.discard)(name)
         if problem:

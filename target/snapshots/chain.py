@@ -107,6 +107,7 @@ class SnapshotChain:
     ``free_space`` is awaited with the bytes that a copy lacks. If it returns False, the oldest snapshot is invalidated.
     In both cases the copy is then repeated. ``on_low_space`` is called with the number of a TRANSFER snapshot whose
     copies approach the reserve. ``record_lost`` durably notes that the snapshots with some numbers have lost a region.
+    ``is_overwritten`` is True during the restore of a recovery point, whose writes fail instead of losing a snapshot.
     """
 
     def __init__(
@@ -117,7 +118,9 @@ class SnapshotChain:
         free_space: Callable[[int], Awaitable[bool]] | None = None,
         on_low_space: Callable[[int], None] = lambda number: None,
         record_lost: Callable[[list[int], int], Awaitable[None]] | None = None,
+        is_overwritten: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_overwritten = is_overwritten
         self._record_lost = record_lost
         self.read_from_peer: ReadFromPeer = read_from_nowhere
         self._on_low_space = on_low_space
@@ -206,8 +209,15 @@ class SnapshotChain:
                     return
                 has_freed = self._free_space is not None and await self._free_space(error.missing_bytes)
                 if not has_freed and self._files and not self._is_closed:
+                    if self._outweighs_write(self._files[0]):
+                        raise
                     self._drop(self._files[0], f"no space for its side file: {error}")
                 self._space_rounds += 1
+
+    def _outweighs_write(self, file: SideFile) -> bool:
+        """Return True if the write must fail instead of dropping ``file``, because it is that of a restore."""
+        has_lasting = any(each.number <= file.number and not each.kind.is_temporary for each in self._files)
+        return self._restoring is not None or (has_lasting and self._is_overwritten())
 
     def expect_writes(self, regions: DirtyBitmap) -> None:
         self._expected = None if self._receiver is None else regions
@@ -247,8 +257,8 @@ class SnapshotChain:
         except (InTransition, InStandby, NotReady):
             raise  # the write would fail in the same way, and its host retries
         except VolumeError as error:
-            if self._restoring is not None:
-                raise  # the snapshots matter more than this write
+            if self._outweighs_write(file):
+                raise
             if file in self._files:
                 self._drop(file, f"a copy failed: {error}")
         finally:

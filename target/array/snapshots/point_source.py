@@ -40,8 +40,6 @@ class PointOrder(Message, frozen=True):
     snapshot: str = ""
     """The name for the snapshot of the present data of ``snapshot_volumes``."""
     snapshot_volumes: tuple[str, ...] = ()
-    dropped_snapshots: tuple[int, ...] = ()
-    """The numbers of the snapshots for which there is no space, oldest first."""
     rewritten: tuple[str, ...] = ()
     """The volumes whose disks have lost writes. They are not compared, because a cache may hide the loss."""
     kept_wwids: dict[str, str] | None = None
@@ -93,8 +91,6 @@ class PointSource(UnfinishedPoint, RestoreSource):
             if not was_stored:  # nothing has changed, so the volumes can serve again
                 await self.end()
             raise
-        for number in order.dropped_snapshots:
-            await self._volumes.snapshots.delete(number)
         offsets = {name: _get_size(self._volumes[name]) - self._volumes[name].config.block_length for name in records}
         for name, offset_bytes in offsets.items():
             await self._make_marker(offset_bytes).write(self._volumes[name].filter)

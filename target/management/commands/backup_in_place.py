@@ -331,9 +331,9 @@ async def _plan_snapshots(
         obstacles |= dict.fromkeys(overwritten, "there is not enough space")
         needs = await list_needs(copies)
     if records and all(map(_is_expendable, records)) and not await context.has_space(needs):
-        restore = replace(restore, dropped_snapshots=tuple(dict.fromkeys(each.number for each in records)))
         scopes = list_names(sorted({each.scope for each in records}))
-        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, f"the scheduled snapshots of {scopes} are deleted for space"),))
+        text = f"the scheduled snapshots of {scopes} are deleted for space, after any older ones in their file system"
+        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, text),))
         needs = await list_needs({})
     unsaved = (f"no snapshot keeps the present data of {each}, because {why}" for each, why in obstacles.items() if why)
     return restore, plan + Plan(losses=tuple(Loss(LossKind.DATA, text) for text in unsaved), space=needs)

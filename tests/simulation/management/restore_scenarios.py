@@ -19,7 +19,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import Buffer, MediumFailure
+from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.array.snapshots import point_source
 from target.management.execution import space
 from target.volumes.file_volume import FileVolume
@@ -127,6 +127,11 @@ def _limit_space(free_bytes: int) -> Any:
     return patch.object(space, "_measure", lambda path: (0, free_bytes))
 
 
+def _filling_side_files(world: World, name: str) -> Any:
+    files = world.sites["berlin"].array.volumes[name].side_files
+    return patch.object(files, "check_space", side_effect=SpaceExhausted("the disk is full"))
+
+
 @contextmanager
 def _losing_vault_midway(world: World) -> Iterator[None]:
     """Kill the vault when a restore has written its markers, and starts to copy."""
@@ -178,7 +183,8 @@ async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: Wo
         assert (
             "no snapshot keeps the present data of solo" in plan and "scheduled snapshots of solo are deleted" in plan
         )
-        await world.must("backup restore solo latest --force")
+        with _filling_side_files(world, "solo"):
+            await world.must("backup restore solo latest --force")
     assert await _has(world, "solo", _GOOD)
     assert await _list_snapshots(world) == []
 
@@ -345,6 +351,20 @@ async def restore_without_its_vault_is_aborted_or_replaced_by_its_snapshot(world
         await asyncio.sleep(_SETTLE_SECONDS)
         assert await _has(world, "log", _BAD)
         await world.must("pair wait log in-sync")
+
+
+@scenario
+async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: World) -> None:
+    await _back_up(world, "solo")
+    await world.must("snapshot create solo mine")
+    await _interrupt(world, "solo")
+    with _filling_side_files(world, "solo") as check_space:
+        world.machines[VAULT].start()
+        await asyncio.sleep(_SETTLE_SECONDS)
+        assert check_space.called and await _has(world, "solo", None)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "solo", _GOOD)
+    assert sorted(await _list_snapshots(world)) == ["before-restore", "mine"]
 
 
 @scenario
