@@ -18,7 +18,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.pair.record import derive_wwid
 from storage_model.pair.restored_wwid import make_restored_wwid
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
@@ -184,7 +183,7 @@ class Restores:
         """Stop the restore with ``key``. If it has changed its volumes, give them up. Raises UserError or VolumeError.
 
         A replica counts as rolled back, and is resynced from the peer if that is connected. An unpaired volume is
-        served half restored, under its new WWID.
+        served half restored, under a new WWID.
         """
         if (restore := self.running.get(key)) is not None:
             restore.is_aborted = True
@@ -333,10 +332,11 @@ class Restores:
 
     async def _end(self, restore: Restore, changed: Sequence[str], *, is_complete: bool = True) -> None:
         """Give the ``changed`` volumes their new WWIDs, end the stored restore, and make the LUs ready."""
-        for name, wwid in restore.subject.list_wwids().items():
+        # Neither a host nor a vault may take half-restored data for the old data, or for a deliberate restore.
+        wwids = restore.subject.list_wwids() if is_complete else {name: generate_volume_id() for name in changed}
+        for name, wwid in wwids.items():
             if name in changed:
-                # A vault must not take half-restored data for a deliberate restore.
-                await self._volumes.require(name).set_wwid(wwid if is_complete else derive_wwid(wwid, 0))
+                await self._volumes.require(name).set_wwid(wwid)
         await restore.subject.end()
         self._update_readiness(restore.volumes)
 

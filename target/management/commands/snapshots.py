@@ -74,7 +74,7 @@ def list_abort_losses(array: Array, volumes: Sequence[str]) -> tuple[Loss, ...]:
     paired = [each.replica.identity.volume_name for each in pairs.paired]
     outcomes = (
         (paired, f"is replaced with that of {peer}, which lacks any writes since the pairs were last in sync"),
-        ([each for each in volumes if each not in paired], "is served half restored"),
+        ([each for each in volumes if each not in paired], "is served half restored, under a new WWID"),
     )
     losses = [Loss(LossKind.DATA, f"the data of {', '.join(names)} {text}") for names, text in outcomes if names]
     return (*losses, *(describe_wwid_loss(each.replica.identity.name) for each in pairs.list_reverted()))

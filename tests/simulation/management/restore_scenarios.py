@@ -16,6 +16,7 @@ from unittest.mock import patch
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.restored_wwid import is_restored_wwid
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
@@ -365,6 +366,16 @@ async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: Wor
     await asyncio.sleep(_SETTLE_SECONDS)
     assert await _has(world, "solo", _GOOD)
     assert sorted(await _list_snapshots(world)) == ["before-restore", "mine"]
+
+
+@scenario
+async def half_restored_data_never_keeps_the_wwid(world: World) -> None:
+    await _back_up(world, "solo")
+    old_wwid = (volume := world.sites["berlin"].array.volumes["solo"]).wwid
+    with _losing_vault_midway(world):
+        assert (await world.pairvol("backup restore solo latest --force --keep-wwid")).status
+    await world.must("backup restore solo latest --abort --force")
+    assert volume.wwid != old_wwid and not is_restored_wwid(volume.wwid)
 
 
 @scenario
