@@ -46,6 +46,16 @@ class PointOrder(Message, frozen=True):
     """The WWID of each volume before the command, or None if they get new ones."""
     accepts_damage: bool = False
 
+    def select(self, names: Collection[str]) -> "PointOrder":
+        """Return the order for only the volumes ``names``."""
+        return replace(
+            self,
+            volumes={name: each for name, each in self.volumes.items() if name in names},
+            snapshot_volumes=tuple(each for each in self.snapshot_volumes if each in names),
+            rewritten=tuple(each for each in self.rewritten if each in names),
+            kept_wwids=self.kept_wwids and {name: each for name, each in self.kept_wwids.items() if name in names},
+        )
+
 
 class PointSource(UnfinishedPoint, RestoreSource):
     """The restore of ``point`` from ``vault``. The point has the present damage of the volumes of ``order``."""

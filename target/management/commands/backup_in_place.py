@@ -391,23 +391,22 @@ async def _run(context: Context, source: PointSource, order: _Order) -> int:
 
 @intent("backup restore in place")
 async def resume_in_place(context: Context, request: _Order) -> None:
-    """Complete a restore that its volumes have stored, unless it still needs a takeover, which is never retried."""
+    """Complete a restore for the volumes that have stored it. Those that still need a takeover are left out."""
     array = context.array
     subject = UnfinishedPoint(array.volumes, request.restore.record, list(request.restore.volumes))
     if (running := array.restores.running.get(subject.key)) is not None:  # its command was cancelled
         await report_while(context, running.wait(), lambda: running.progress)
-    if not (names := list(subject.list_stored())):
-        return
+    names = list(subject.list_stored())
     if untaken := [each for each in names if each in request.takeover_epochs and not _was_taken(array, request, each)]:
-        log.warning("%s: not restored, because the takeover did not happen; see pairvol health", subject.label)
+        text = "%s: not restored to %s, because the takeover did not happen; see pairvol health"
+        log.warning(text, list_names(untaken), subject.label)
         await array.restores.release(untaken)
+    if not (names := [each for each in names if each not in untaken]):
         return
     for other in filter(None, map(array.restores.find, names)):
         if isinstance(other, SnapshotSource):
             raise UserError(f"the restore of {other.label} is replacing it", fix="see pairvol health")
-    volumes = {name: each for name, each in request.restore.volumes.items() if name in names}
-    rewritten = tuple(each for each in request.restore.rewritten if each in names)
-    await _resume(context, replace(request, restore=replace(request.restore, volumes=volumes, rewritten=rewritten)))
+    await _resume(context, replace(request, restore=request.restore.select(names)))
 
 
 def _was_taken(array: Array, order: _Order, name: str) -> bool:

@@ -22,6 +22,8 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.array.snapshots import point_source
+from target.management.commands import backup_in_place
+from target.management.commands.damaged_volumes import take_over
 from target.management.execution import space
 from target.volumes.file_volume import FileVolume
 from tests.simulation.event_loop import Process
@@ -376,6 +378,26 @@ async def half_restored_data_never_keeps_the_wwid(world: World) -> None:
         assert (await world.pairvol("backup restore solo latest --force --keep-wwid")).status
     await world.must("backup restore solo latest --abort --force")
     assert volume.wwid != old_wwid and not is_restored_wwid(volume.wwid)
+
+
+@scenario
+async def crash_between_two_takeovers_leaves_no_volume_held(world: World) -> None:
+    async def take_over_one(context: Any, names: Any) -> None:
+        await take_over(context, ["log"])
+        world.loop.call_soon(world.sites["berlin"].freeze(loses_power=True), context=Context())
+        await asyncio.sleep(START_SECONDS)
+
+    await world.must("volume add wal 1M --active-passive --group log")
+    await _back_up(world, "log", "log", "wal")
+    await _kill(world, "paris")
+    await _lose_file(world, "berlin", "log", "wal")
+    with patch.object(backup_in_place, "take_over", take_over_one):
+        await world.pairvol("backup restore log latest --force")
+    world.sites["berlin"].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "log", _GOOD) and await _has(world, "wal", None)
+    await world.must("backup restore log latest --force")
+    assert await _has(world, "wal", _GOOD)
 
 
 @scenario
