@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
-from target.configuration.volumes import PointUse
+from target.configuration.volumes import Pending, PointUse
 from target.management.commands.backup_in_place import abort_in_place, check_options, find_volume, restore_in_place
 from target.management.commands.recovery_points import find_point, select_volumes
 from target.management.commands.restored_volumes import add_new_volumes, adding_volumes, join_restore, plan_new_volumes
@@ -30,36 +30,56 @@ async def restore_backup(context: Context, request: BackupRestoreRequest) -> Bac
     for connection in connect(context, check_backup_name(request.name), request.token):
         with connection as vault:
             if (point := await find_point(vault, request)) is not None:
-                joined = await join_restore(context, vault, point, request)
-                return joined or await _restore(context, vault, point, request)
+                return await _restore(context, vault, point, request)
     raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
 
 
 async def _restore(
     context: Context, vault: VaultAccess, point: RecoveryPoint, request: BackupRestoreRequest
 ) -> BackupRestoreResult:
-    existing = [each.name for each in point.volumes if request.new_name is None and find_volume(context, each)]
+    existing = _list_existing(context, point, request)
     missing = [each.name for each in point.volumes if each.name not in existing]
     if not missing:
         return await restore_in_place(context, vault, point, request)
-    if not existing and (request.file is not None or request.keep_wwid):
-        problem = f"--file and --keep-wwid apply only to a restore in place, and {missing[0]} no longer exists"
-        raise UserError(problem, fix="omit them; --directory selects the place of new volumes")
-    new = await plan_new_volumes(context, vault, select_volumes(point, missing), request, PointUse.COPY)
     if not existing:
-        new = new.with_torn_groups(context)
-        await context.present(new.plan)
-        return await add_new_volumes(context, vault, new)
+        return await join_restore(context, vault, point, request) or await _add(context, vault, point, request)
     roll_back = partial(
         restore_in_place, vault=vault, point=select_volumes(point, existing), request=replace(request, directory=None)
     )
-    await context.present(new.plan + await context.preview(roll_back))
-    async with adding_volumes(context, vault, new) as complete:
+    rollback_plan = await context.preview(roll_back)
+    if existing != _list_existing(context, point, request):  # an earlier command has completed its new volumes
+        return await _restore(context, vault, point, request)
+    if added := await join_restore(context, vault, select_volumes(point, missing), request, rollback_plan):
         in_place = await roll_back(context)
-        added = await complete()
+    else:
+        new = await plan_new_volumes(context, vault, select_volumes(point, missing), request, PointUse.COPY)
+        await context.present(new.plan + rollback_plan)
+        async with adding_volumes(context, vault, new) as complete:
+            in_place = await roll_back(context)
+            added = await complete()
     damaged = in_place.point.damaged | added.point.damaged
     problem = added.point.problem or in_place.point.problem
     return replace(added, point=replace(point, damaged=damaged, problem=problem), restored=in_place.restored)
+
+
+def _list_existing(context: Context, point: RecoveryPoint, request: BackupRestoreRequest) -> list[str]:
+    """Return the volumes of ``point`` to restore in place. One that a restore is still adding does not exist yet."""
+    hidden = [name for name, each in context.record.volumes.items() if each.pending is Pending.RESTORE]
+    shapes = point.volumes if request.new_name is None else ()
+    return [each.name for each in shapes if find_volume(context, each) not in (None, *hidden)]
+
+
+async def _add(
+    context: Context, vault: VaultAccess, point: RecoveryPoint, request: BackupRestoreRequest
+) -> BackupRestoreResult:
+    if request.file is not None or request.keep_wwid:
+        name = point.volumes[0].name
+        problem = f"--file and --keep-wwid apply only to a restore in place, and {name} no longer exists"
+        raise UserError(problem, fix="omit them; --directory selects the place of new volumes")
+    new = await plan_new_volumes(context, vault, point, request, PointUse.COPY)
+    new = new.with_torn_groups(context)
+    await context.present(new.plan)
+    return await add_new_volumes(context, vault, new)
 
 
 def _check_directory(context: Context, request: PromoteRequest) -> None:

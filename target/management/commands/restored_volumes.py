@@ -413,11 +413,11 @@ async def _erase(context: Context, order: _Order) -> None:
 
 
 async def join_restore(
-    context: Context, vault: VaultAccess, point: RecoveryPoint, request: PromoteRequest
+    context: Context, vault: VaultAccess, point: RecoveryPoint, request: PromoteRequest, rest: Plan | None = None
 ) -> BackupRestoreResult | None:
     """Wait for an unfinished restore that ``request`` repeats, or return None if there is none. Raises UserError.
 
-    From now on, that restore uses ``vault``, which may have moved.
+    From now on, that restore uses ``vault``, which may have moved. ``rest`` is the plan of the caller's later steps.
     """
     shapes = name_volumes(point, request.new_name)
     records = filter(None, map(context.record.volumes.get, shapes))
@@ -433,7 +433,8 @@ async def join_restore(
     ends_backup = earlier is not None and earlier.ends_backup
     order = _Order(source.restore_id, point, _find_token(vault), context.is_forced, ends_backup)
     names = _list_volumes(context, order, Pending.RESTORE)
-    await context.present(Plan((f"complete the restore of {source.describe()}",)) + plan_damage(point))
+    plan = Plan((f"complete the restore of {source.describe()}",)) + plan_damage(point)
+    await context.present(plan + (rest or Plan()))
     await context.amend_intent(resume_restore, order.subject, order)
     wait = Wait(context)
     while hidden := _list_volumes(context, order, Pending.RESTORE):

@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
+from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.restored_wwid import is_restored_wwid
 from storage_model.process.locations import ISCSI_SOCKET
@@ -22,7 +23,7 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.array.snapshots import point_source
-from target.management.commands import backup_in_place
+from target.management.commands import backup_in_place, restored_volumes
 from target.management.commands.damaged_volumes import take_over
 from target.management.execution import space
 from target.volumes.file_volume import FileVolume
@@ -398,6 +399,26 @@ async def crash_between_two_takeovers_leaves_no_volume_held(world: World) -> Non
     assert await _has(world, "log", _GOOD) and await _has(world, "wal", None)
     await world.must("backup restore log latest --force")
     assert await _has(world, "wal", _GOOD)
+
+
+@scenario
+async def repeated_restore_of_a_group_covers_its_missing_and_its_existing_volumes(world: World) -> None:
+    download = vars(restored_volumes)["download_point"]
+
+    async def download_late(*arguments: Any, **options: Any) -> Any:
+        await asyncio.sleep(_SETTLE_SECONDS)
+        return await download(*arguments, **options)
+
+    await world.must("volume add wal 1M --active-active --group db")
+    await _back_up(world, "db", "db", "wal")
+    await world.must("volume remove wal --erase --force")
+    with patch.object(restored_volumes, "download_point", download_late):
+        with patch.object(backup_in_place, "_prepare", side_effect=UserError("the vault is lost")):
+            assert (await world.pairvol("backup restore db latest --force")).status
+        assert "all writes to db since" in (await world.pairvol("backup restore db latest")).error
+        assert "complete the restore" in await world.must("backup restore db latest --dry-run")
+        await world.must("backup restore db latest --force")
+    assert await _has(world, "db", _GOOD) and await _has(world, "wal", _GOOD)
 
 
 @scenario
