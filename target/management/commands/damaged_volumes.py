@@ -86,8 +86,9 @@ async def plan_repair(context: Context, volumes: Sequence[VolumeConfig], request
             repair.rewritten.append(volume.name)
     members = [array.volumes.groups.members[name] for name in names]
     replicas = [each for each in members if _is_replica(array, each)]
-    if problem := _find_replica_problem(array, replicas, {*repair.stores, *repair.rewritten}):
-        await _check_peer_is_lost(context, replicas, problem, request)
+    failed = {*repair.stores, *repair.rewritten, *(each for each in names if each not in array.volumes)}
+    if problem := _find_replica_problem(array, replicas, failed):
+        await _check_peer_is_lost(context, replicas, problem, request, is_writable=not failed)
         repair.plan += _plan_takeover(context, replicas)
         repair.taken_over = {each.volume: each.pair for each in replicas}
     return repair
@@ -244,18 +245,42 @@ def _find_replica_problem(array: Array, replicas: Sequence[Member], failed: Coll
 
 
 async def _check_peer_is_lost(
-    context: Context, replicas: Sequence[Member], problem: UserError, request: BackupRestoreRequest
+    context: Context,
+    replicas: Sequence[Member],
+    problem: UserError,
+    request: BackupRestoreRequest,
+    *,
+    is_writable: bool,
 ) -> None:
-    """Raise UserError if the peer is connected and has the pairs, because its replicas may be better than the point."""
+    """Raise UserError if the peer is connected and has the pairs, because its replicas may be the better data.
+
+    ``is_writable`` is True if the stores of ``replicas`` are online and intact.
+    """
     peer = context.array.peer
     request_at_peer = _PairsRequest(tuple(each.pair for each in replicas))
-    if peer is not None and peer.link.is_up and await context.peer.run(_has_replicas, request_at_peer):
-        site = context.array.config.peer_site_name
-        command = f"pairvol backup restore {request.name} {request.point}"
+    if peer is None or not peer.link.is_up or not await context.peer.run(_has_replicas, request_at_peer):
+        return
+    site = context.array.config.peer_site_name
+    if is_writable and not await context.peer.run(_can_restore, request_at_peer):
+        groups = context.array.volumes.groups
+        scope = replicas[0].group if replicas[0].group in groups.by_name else replicas[0].pair
+        resync = f"pairvol pair resync {scope} --from {context.site} --wait"
         raise UserError(
-            f"{problem.problem}, and {site} has the other replica",
-            fix=f"{problem.fix}. To return to the recovery point instead, run at {site}: {command}",
+            f"{problem.problem}, and the replica at {site} cannot be restored either",
+            fix=f"first resync from the site with the better data, and then repeat this; for this site, run {resync}",
         )
+    command = f"pairvol backup restore {request.name} {request.point}"
+    raise UserError(
+        f"{problem.problem}, and {site} has the other replica",
+        fix=f"{problem.fix}. To return to the recovery point instead, run at {site}: {command}",
+    )
+
+
+@step("backup.can-restore", is_read_only=True)
+async def _can_restore(context: Context, request: _PairsRequest) -> bool:
+    """Return True if the replicas of the pairs at this site can be restored as they are."""
+    replicas = [each for each in context.array.volumes.groups.members.values() if each.pair in request.pairs]
+    return _find_replica_problem(context.array, replicas, ()) is None
 
 
 @step("backup.has-replicas", is_read_only=True)

@@ -422,6 +422,24 @@ async def repeated_restore_of_a_group_covers_its_missing_and_its_existing_volume
 
 
 @scenario
+async def refusal_names_a_first_step_if_both_replicas_are_rolled_back(world: World) -> None:
+    await _back_up(world, "log")
+    for site in world.sites.values():
+        replica = site.array.volumes.list_controls(["log"])[0].replica
+        await site.process.start(replica.save_rolled_back({replica.identity.serial}))
+    for site in world.sites.values():
+        await site.stop()
+    for site in world.sites.values():
+        site.start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _expect_refusal(world, "backup restore log latest --force", "pairvol pair resync log --from berlin")
+    refusal = (await world.pairvol("backup restore log latest --force", "paris")).error
+    await world.must(refusal.rpartition("pairvol ")[2].strip() + " --force", "paris")
+    await world.must("backup restore log latest --force", "paris")
+    assert [(each.disk.root / "log.img").read_bytes() == _GOOD for each in world.sites.values()] == [True, True]
+
+
+@scenario
 async def restored_state_directory_does_not_repeat_a_restore_over_later_writes(world: World) -> None:
     berlin = world.sites["berlin"]
     await _back_up(world, "solo")
