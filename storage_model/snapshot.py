@@ -122,6 +122,8 @@ class PointRestore(Stored, frozen=True):
     """The block that marks the volume as half restored (``target.snapshots.write_back``), once that is durable."""
     can_lapse: bool = False
     """True for a replica that the restore has not written, and whose own state keeps hosts out until a takeover."""
+    volume_id: str = ""
+    """The ID of the store that the restore writes, if known. The record follows it if the volume is renamed."""
 
 
 class SnapshotRecord(Stored, frozen=True):

@@ -639,6 +639,7 @@ async def _open_filter(
         await snapshots.forget(name)  # the data of its snapshots ended with the previous process
     if old_name := _find_former_name(context, name, backend):
         await snapshots.rename(old_name, name)
+    await context.storage.point_restores.follow(backend.volume_id, name)
     files = backend.side_files
     native = None
     assert files is not None

@@ -20,6 +20,13 @@ class PointRestores:
         self.by_volume = self.by_volume | dict(restores)
         await self._store.save_point_restores(restores)
 
+    async def follow(self, volume_id: str, name: str) -> None:
+        """Move the restore of the store ``volume_id`` to the volume ``name``, unless that has one."""
+        old_name = next((key for key, each in self.by_volume.items() if each.volume_id == volume_id), None)
+        if volume_id and old_name is not None and name not in self.by_volume:
+            await self._store.save_point_restores({old_name: None, name: self.by_volume[old_name]})
+            self.by_volume = {name if key == old_name else key: each for key, each in self.by_volume.items()}
+
     async def delete(self, volumes: Iterable[str]) -> None:
         if names := [each for each in volumes if each in self.by_volume]:
             await self._store.save_point_restores(dict.fromkeys(names))

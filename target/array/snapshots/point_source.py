@@ -79,8 +79,13 @@ class PointSource(UnfinishedPoint, RestoreSource):
 
     async def hold(self, lapsing: Collection[str]) -> None:
         """Store the restore before any other step, so that no volume serves what its store has meanwhile."""
-        record = self._order.record
-        await self._stored.save({name: replace(record, can_lapse=name in lapsing) for name in self.volumes})
+        records = {name: replace(self._make_record(name), can_lapse=name in lapsing) for name in self.volumes}
+        await self._stored.save(records)
+
+    def _make_record(self, name: str) -> PointRestore:
+        if name in self._volumes:
+            return replace(self._order.record, volume_id=self._volumes[name].backend.volume_id)
+        return replace(self._order.record, volume_id=self._stored.by_volume.get(name, self._order.record).volume_id)
 
     async def begin(self, mark_changes: Callable[[ListChanges], Awaitable[None]], wwids: Mapping[str, str]) -> None:
         async def list_all(name: str) -> list[tuple[int, int]]:
@@ -93,7 +98,7 @@ class PointSource(UnfinishedPoint, RestoreSource):
         await mark_changes(list_all)
         kept = (order.kept_wwids or {}).items()
         wwids = wwids or {name: wwid for name, wwid in kept if wwid != self._volumes[name].unit.identity.serial}
-        records = {name: replace(order.record, wwid=wwids.get(name, "")) for name in self.volumes}
+        records = {name: replace(self._make_record(name), wwid=wwids.get(name, "")) for name in self.volumes}
         await self._stored.save(records)
         try:
             await self._take_snapshot()

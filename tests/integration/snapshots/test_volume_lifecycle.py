@@ -14,6 +14,7 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import PointRestore
 from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, Sanitize
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
@@ -183,6 +184,15 @@ async def test_renamed_volume_keeps_its_snapshots(tmp_path: Path, number: int) -
     async with running(tmp_path, FILE.replace('"v"', '"w"')) as array:
         assert [(each.volume, each.scope) for each in array.snapshots.list_records()] == [("w", "w")]
         assert await read_snapshot(array, number, "w") == OLD
+
+
+async def test_renamed_volume_stays_not_ready_if_it_is_half_restored(tmp_path: Path) -> None:
+    async with running(tmp_path, FILE) as array:
+        restore = PointRestore("id", "v", "point", volume_id=array.volumes["v"].backend.volume_id)
+        await array.volumes.point_restores.save({"v": restore})
+    async with running(tmp_path, FILE.replace('"v"', '"w"')) as array:
+        assert array.volumes["w"].unit.is_restoring
+        assert array.storage.metadata.load_point_restores() == {"w": restore}
 
 
 @pytest.mark.parametrize("is_modified", [False, True])
