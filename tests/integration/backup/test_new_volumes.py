@@ -229,5 +229,8 @@ async def test_damaged_region_is_unreadable_until_zeros_are_accepted(installatio
         await oslo.manage("backup promote", name="shop", new_name="drill")
     with pytest.raises(UserError, match=r"zeros replace 64.0 KiB of damaged data \(bytes 0 to 65535\)"):
         await oslo.manage("volume flatten", name="db")
+    await oslo.manage("snapshot create", name="db", snapshot="damaged")
     await oslo.manage("volume flatten", name="db", force=True)
+    with pytest.raises(UserError, match="become zeros, because the snapshot has lost them"):
+        await oslo.manage("snapshot restore", name="db", snapshot="damaged")
     assert await read_all(oslo, "db") == [bytes(REGION_BYTES) + data[REGION_BYTES:]]

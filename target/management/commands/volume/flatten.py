@@ -11,6 +11,7 @@ from dataclasses import replace
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.pair.states import PairRole
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.array.served_volume import ServedVolume
 from target.backup.backed_volume import BackedVolume, PointDamaged
@@ -118,6 +119,15 @@ class _Flattening:
                     self._volume.flattening = self.progress
                     await asyncio.sleep(clock() - started_at)
 
+    def check_can_zero(self) -> None:
+        """Raise UserError if there is damage and a replica, which the zeros would not reach."""
+        name = self._volume.name
+        if self.damaged and (control := self._volume.control) and control.replica.role is not PairRole.SMPL:
+            raise UserError(
+                f"volume {name} has {self.describe_damage()}, and zeros would not reach its other replica",
+                fix=f"overwrite those bytes from a host, or first run pairvol volume set {name} --local",
+            )
+
     async def zero_damage(self) -> str:
         """Replace the damaged regions with zeros, and describe them. Each is read first, because some may be intact."""
         for region in self.damaged.copy():
@@ -125,6 +135,8 @@ class _Flattening:
                 await self._backed.fill(range(region, region + 1))
                 self.damaged.clear(region)
             except PointDamaged:
+                await self._volume.filter.chain.preserve([(region * REGION_BYTES, 1)])  # snapshots record it as lost
+                self.check_can_zero()
                 await self._backed.fill(range(region, region + 1), is_zeros=True)
         text = self.describe_damage()
         self.damaged.clear_all()
@@ -158,6 +170,7 @@ async def flatten_volume(context: Context, request: VolumeFlattenRequest) -> Vol
         return VolumeFlattenResult(name)
     point = flattening.point
     await report_while(context, flattening.survey(), lambda: f"measuring {point.describe()}")
+    flattening.check_can_zero()
     action = f"copy {format_bytes(flattening.total_bytes)} of {point.describe()} to volume {name}"
     losses = (Loss(LossKind.DATA, f"zeros replace {flattening.describe_damage()}"),) if flattening.damaged else ()
     await context.present(Plan((action,), losses))
