@@ -28,7 +28,6 @@ class ErrorCode(StrEnum):
     NEEDS_FORCE = auto()
     PEER_UNAVAILABLE = auto()
     UNFINISHED = auto()
-    DAMAGED = auto()
     BUSY = auto()
     CANCELLED = auto()
     UNAUTHORIZED = auto()

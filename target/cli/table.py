@@ -58,7 +58,6 @@ REPLACEMENTS = {
     "failover": "pair takeover",
     "start": "serve",
     "version": "--version",
-    "pair verify": "volume verify",
     "volume replace": "volume move",
     "volume create": "volume add",
     "volume delete": "volume remove",

@@ -17,7 +17,6 @@ from typing import Annotated, Literal, NamedTuple, TypeAlias, TypeVar
 from msgspec import Meta, field
 
 from storage_model.formats import Stored, Unsigned
-from target.model.backup.retention import Retention
 from target.model.management.witness import WitnessSettings
 
 Reads: TypeAlias = Literal["confirmed", "lease"]
@@ -193,9 +192,7 @@ class Schedule(Stored, frozen=True):
 
 
 class SnapshotSchedule(Schedule, frozen=True):
-    keep: Retention
-    at_seconds: Unsigned = 0
-    """The time after midnight UTC at which one of its periods starts."""
+    keep: Annotated[int, Meta(gt=0)]
 
 
 class BackupSchedule(Schedule, frozen=True):
@@ -204,7 +201,6 @@ class BackupSchedule(Schedule, frozen=True):
     vault: str
     token: str
     bytes_per_second: Unsigned = 0
-    at_seconds: Unsigned = 0
 
     def __repr__(self) -> str:
         return f"BackupSchedule({self.vault})"  # without the token

@@ -16,17 +16,17 @@ from typing import Any, TypeVar
 from scripts.harness.managed_sites import ManagedSite
 from target.assembly.running_array import import_deferred_modules
 from target.cli.table import load_commands
-from target.management.setup.commands import SiteOptions, init_vault
 from tests.simulation.management.invocations import NODE, SETUP, Invocation
 from tests.simulation.management.observation import State, observe, read_wwids
 from tests.simulation.management.state_disk import read_image
-from tests.simulation.management.world import ADDRESSES, MACHINES, START_SECONDS, VAULT, Backup, World
+from tests.simulation.management.world import ADDRESSES, Backup, World
 from tests.simulation.management.writer import Writer
 from tests.simulation.run import run_until_violation
 
 OUTAGE_SECONDS = 8.0
 SETTLE_SECONDS = 20.0
 """The time after the repair in which the sites must complete or undo the command, without an operator."""
+_START_SECONDS = 2.0
 _BUSY_PAUSE_SECONDS = 0.02
 """The host's pause between two writes while the command runs undisturbed."""
 _LOG_LINES = 400
@@ -40,13 +40,6 @@ class Fault(StrEnum):
     POWER_BERLIN = "power-berlin"
     POWER_PARIS = "power-paris"
     CUT_LINK = "cut-link"
-    KILL_VAULT = "kill-oslo"
-    POWER_VAULT = "power-oslo"
-    CUT_VAULT = "cut-oslo"
-
-    @property
-    def needs_vault(self) -> bool:
-        return self.endswith(VAULT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,8 +64,7 @@ class Lab:
         load_commands()
         self._root = root
         self._is_verbose = verbose
-        self.empty = self._backup = asyncio.run(_init_and_join(root))
-        """The machines before they have a volume."""
+        self._backup = asyncio.run(_init_and_join(root))
         self._backup, self.host = self.run_scenario(_add_volumes)
 
     def run(self, invocation: Invocation, fault: Fault | None = None, step: int = 0) -> Outcome:
@@ -82,26 +74,17 @@ class Lab:
             verbose=self._is_verbose and fault is not None,
         )
 
-    def run_scenario(
-        self,
-        scenario: Callable[[World], Coroutine[Any, Any, T]],
-        *,
-        verbose: bool = False,
-        backup: Backup | None = None,
-        seed: int = 0,
-    ) -> T:
-        """Start the sites, and return the result of ``scenario``. Raises CellFailed.
+    def run_scenario(self, scenario: Callable[[World], Coroutine[Any, Any, T]], *, verbose: bool = False) -> T:
+        """Start both sites, and return the result of ``scenario``. Raises CellFailed.
 
-        It runs in a process of its own, because killed arrays leave descriptors and global state. ``backup`` replaces
-        the installation with its volumes.
+        It runs in a process of its own, because killed arrays leave descriptors and global state.
         """
         reader, writer = os.pipe()
         if not (pid := os.fork()):
             sys.unraisablehook = lambda unraisable: None  # the coroutines of killed arrays never end
             try:
                 with open(writer, "wb") as pipe:
-                    world = World(self._root, backup or self._backup, seed)
-                    pickle.dump(self._simulate(world, scenario, verbose), pipe)
+                    pickle.dump(self._simulate(scenario, verbose), pipe)
             finally:
                 os._exit(0)
         os.close(writer)
@@ -115,15 +98,14 @@ class Lab:
             raise result
         return result
 
-    def _simulate(
-        self, world: World, scenario: Callable[[World], Coroutine[Any, Any, T]], verbose: bool
-    ) -> T | CellFailed:
+    def _simulate(self, scenario: Callable[[World], Coroutine[Any, Any, T]], verbose: bool) -> T | CellFailed:
+        world = World(self._root, self._backup)
         results: list[T] = []
 
         async def run() -> None:
             for site in world.sites.values():
                 site.start()
-            await asyncio.sleep(START_SECONDS)
+            await asyncio.sleep(_START_SECONDS)
             results.append(await scenario(world))
 
         with world.installed(verbose=verbose):
@@ -134,8 +116,7 @@ class Lab:
 
 
 async def _init_and_join(root: Path) -> Backup:
-    """Set up both sites with real processes, and the vault. Return their state."""
-    init_vault(root / VAULT, SiteOptions(VAULT, MACHINES[VAULT]), None, None)
+    """Set up both sites with real processes, and return their state."""
     berlin, paris = (ManagedSite(root, name, host=address) for name, address in ADDRESSES.items())
     token = berlin.init("http://127.0.0.1:9")  # no request goes there before a volume needs the witness
     try:
@@ -145,7 +126,7 @@ async def _init_and_join(root: Path) -> Backup:
         await paris.until_linked()
     finally:
         await asyncio.gather(berlin.stop(), paris.stop())
-    return Backup({name: read_image(root / name) for name in (*ADDRESSES, VAULT)}, {}, time.time())
+    return Backup({site.site: read_image(site.state) for site in (berlin, paris)}, {}, time.time())
 
 
 async def _add_volumes(world: World) -> tuple[Backup, dict[str, Any]]:
@@ -169,9 +150,10 @@ class _Cell:
         world = self._world
         await world.must("pair swap db")  # either site may have taken over when both stopped
         await world.must("pair wait db protected")
-        await self._write_for(START_SECONDS)
-        command = await invocation.prepare_in(world)
-        await self._write_for(START_SECONDS)
+        await self._write_for(_START_SECONDS)
+        for line in invocation.prepare:
+            await world.must(line)
+        await self._write_for(_START_SECONDS)
         wwids = await read_wwids(world)
         before = await observe(world, self._writer, wwids)
 
@@ -180,7 +162,7 @@ class _Cell:
         self._writer.start()
         world.loop.call_later(1.0, setattr, self._writer, "pause_seconds", idle_pause_seconds)
         world.on_step = self._on_step
-        reply = await world.pairvol(command, invocation.site)
+        reply = await world.pairvol(invocation.line, invocation.site)
         world.on_step = lambda: None
         if self._repair is not None:
             await self._repair
@@ -204,20 +186,20 @@ class _Cell:
 
     def _inject(self, fault: Fault) -> Coroutine[Any, Any, None]:
         """Inject ``fault`` at once, and return the coroutine that repairs it."""
-        world = self._world
-        kind, _, name = fault.partition("-")
-        links = [(site, VAULT) for site in ADDRESSES] if fault.needs_vault else [("berlin", "paris")]
+        network = self._world.network
+        ends = tuple(ADDRESSES.values())
 
-        async def repair_links() -> None:
+        async def repair_link() -> None:
             await asyncio.sleep(OUTAGE_SECONDS)
-            for link in links:
-                world.set_connected(*link, is_connected=True)
+            network.unblock(*ends)
+            network.unblock(*reversed(ends))
 
-        if kind == "cut":
-            for link in links:
-                world.set_connected(*link, is_connected=False)
-            return repair_links()
-        site = world.machines[name]
+        if fault is Fault.CUT_LINK:
+            network.block(*ends)
+            network.block(*reversed(ends))
+            return repair_link()
+        kind, _, name = fault.partition("-")
+        site = self._world.sites[name]
         crash = site.freeze(loses_power=kind == "power")
 
         async def restart() -> None:
