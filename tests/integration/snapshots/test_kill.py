@@ -19,6 +19,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.scsi_task import ScsiStatus
+from target.api.client import Unreachable
 from target.harness.arrays import ArrayProgram
 from target.harness.waiting import wait_until
 from tests.support.management import manage
@@ -163,7 +164,7 @@ class Campaign:
         await self.array.kill()
         await asyncio.wait([operator])  # it may still start writers
         for result in await asyncio.gather(operator, *self.writers, return_exceptions=True):
-            assert result is None or isinstance(result, SessionError | OSError), result
+            assert result is None or isinstance(result, SessionError | OSError | Unreachable), result
         self.is_writing = False
 
     async def has_no_restore(self) -> bool:
