@@ -106,7 +106,7 @@ class RestoreIntent(Stored, frozen=True):
     marker_offset_bytes: int | None = None
     """The block that marks the volume as half restored (``target.snapshots.write_back``); None if none changes."""
     is_marked: bool = False
-    """True once all volumes have had their markers. Until then, a volume without one is unchanged."""
+    """True once the markers of all volumes are durable. A missing marker then means that the restore has finished."""
 
 
 class PointOrigin(Stored, frozen=True):

@@ -351,7 +351,8 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
             unsettled.append(name)
     if unsettled:
         raise UserError(f"{', '.join(unsettled)}: not in sync yet", fix="see pairvol health")
-    is_settled = all(build_pair_status(each.replica).is_settled for each in controls)  # or an operator has split them
+    # A pair that is neither in sync nor armed at this point was split by an operator, and keeps its roles.
+    is_settled = all(build_pair_status(each.replica).is_settled for each in controls)
     if is_settled and (borrowed := _list_borrowed(context, request)):
         replica = borrowed[0].replica
         swap = _SwapRequest(replica.identity.name, replica.record.committed.epoch)
